@@ -178,6 +178,10 @@ impl Default for TcpOptions {
 }
 
 impl TcpOptions {
+    pub(crate) const fn reuse(&self) -> crate::Reuse {
+        crate::Reuse { address: self.reuse_address, port: self.reuse_port }
+    }
+
     /// Checks that the durations read from an image can't overflow in later arithmetic.
     pub(crate) fn is_consistent(&self) -> bool {
         let times = [self.keep_idle, self.keep_interval, self.user_timeout, self.defer_accept];

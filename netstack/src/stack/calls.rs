@@ -132,7 +132,7 @@ impl Stack {
         }
         if socket.bound.is_none() {
             let any = if has_v6 { IpAddr::V6(Ipv6Addr::UNSPECIFIED) } else { IpAddr::V4(Ipv4Addr::UNSPECIFIED) };
-            let reuse = Reuse { address: socket.options.reuse_address, port: socket.options.reuse_port };
+            let reuse = socket.options.reuse();
             socket.kind = Kind::Idle;
             self.tcp_bind(id, SocketAddr::new(any, 0), reuse)?;
         }
@@ -213,8 +213,7 @@ impl Stack {
         socket.error = None;
         socket.counted = bound.is_none();
         if socket.counted {
-            let reuse_address = socket.options.reuse_address;
-            self.ports.add_connection(tuple.local_address(), reuse_address);
+            self.ports.add_connection(tuple.local_address(), socket.options.reuse());
         }
         self.flows.insert(tuple, Flow::Socket(slot));
         self.touch(slot);
@@ -393,6 +392,14 @@ impl Stack {
         }
     }
 
+    /// `MSG_MORE`, for the write that will end `ahead` bytes after the data that is queued now. Its last partial segment
+    /// waits for the next write, as with `TCP_CORK`.
+    pub fn tcp_expect_more(&mut self, id: SocketId, ahead: u32) {
+        if let Some(Kind::Connection(connection)) = self.socket_mut(id).map(|socket| &mut socket.kind) {
+            connection.expect_more(ahead as usize);
+        }
+    }
+
     /// Queues `data` regardless of [`Status::send_space`], so that a driver can flush its own buffers before a freeze.
     pub fn tcp_send_unbounded(&mut self, now: Instant, id: SocketId, data: &[u8]) -> Result<()> {
         let now = self.clock.enter(now);
@@ -516,7 +523,13 @@ impl Stack {
     pub fn tcp_set(&mut self, now: Instant, id: SocketId, option: TcpOption) -> Result<()> {
         let now = self.clock.enter(now);
         let socket = self.socket_mut(id).ok_or(SocketError::NoSuchSocket)?;
+        let before = socket.options.reuse();
         socket.options.set(option);
+        let after = socket.options.reuse();
+        if let Some(tuple) = socket.tuple().filter(|_| socket.counted && before != after) {
+            self.ports.remove_connection(tuple.local_address(), before);
+            self.ports.add_connection(tuple.local_address(), after);
+        }
         self.with_connection(now, id.index(), |connection, env| connection.options_changed(env, option));
         self.touch(id.index());
         Ok(())

@@ -61,7 +61,7 @@ impl Stack {
         socket.kind = Kind::Connection(Box::new(connection));
         (socket.waits_at, socket.error, socket.counted) = (listener, from.error, from.state != State::Closed);
         if socket.counted {
-            self.ports.add_connection(from.local, socket.options.reuse_address);
+            self.ports.add_connection(from.local, socket.options.reuse());
             self.flows.insert(tuple, Flow::Socket(slot));
         }
         if has_work {
@@ -111,10 +111,12 @@ impl Stack {
                 acked_at: None,
                 ends_at: now + time_wait::DURATION,
                 reuse_address: true,
+                reuse_port: true,
             }),
             _ if self.flows.contains_key(&tuple) => {}
             _ => {
-                let slot = self.insert_socket(TcpOptions { reuse_address: true, ..TcpOptions::default() });
+                let slot =
+                    self.insert_socket(TcpOptions { reuse_address: true, reuse_port: true, ..TcpOptions::default() });
                 let id = self.import_connection(now, slot, from, None);
                 self.tcp_close(driver_now, id);
             }
@@ -164,7 +166,7 @@ impl Stack {
     pub(super) fn add_time_wait(&mut self, entry: TimeWait) {
         let (tuple, ends_at) = (entry.tuple, entry.ends_at);
         if !self.flows.contains_key(&tuple) && self.time_wait.len() < self.config.time_wait_limit.max(1) {
-            self.ports.add_connection(tuple.local_address(), entry.reuse_address);
+            self.ports.add_connection(tuple.local_address(), entry.reuse());
             let index = self.time_wait.insert(|_, _| entry);
             self.flows.insert(tuple, Flow::TimeWait(index));
             self.time_wait_timers.at_latest(index, ends_at);

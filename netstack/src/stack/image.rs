@@ -234,12 +234,12 @@ impl Stack {
             if let Some(port) = summary.map_or_else(|| Some(socket()?.bound?.port()), |summary| summary.bound_port) {
                 self.ports.add_owner(port, slot);
             }
-            let Some(Summary { tuple, is_open, counted, reuse_address, deadline, .. }) = summary else { continue };
+            let Some(Summary { tuple, is_open, counted, reuse, deadline, .. }) = summary else { continue };
             if is_open {
                 self.flows.insert(tuple, Flow::Socket(slot));
             }
             if counted {
-                self.ports.add_connection(tuple.local_address(), reuse_address);
+                self.ports.add_connection(tuple.local_address(), reuse);
             }
             if let Some(deadline) = deadline {
                 self.socket_timers.at_latest(slot, deadline);
@@ -251,7 +251,7 @@ impl Stack {
         }
         for (index, entry) in self.time_wait.iter() {
             self.flows.insert(entry.tuple, Flow::TimeWait(index));
-            self.ports.add_connection(entry.tuple.local_address(), entry.reuse_address);
+            self.ports.add_connection(entry.tuple.local_address(), entry.reuse());
             self.time_wait_timers.at_latest(index, entry.ends_at);
         }
     }

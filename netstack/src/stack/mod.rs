@@ -359,7 +359,7 @@ impl Stack {
         let Some(socket) = self.sockets.get_mut(slot) else {
             return;
         };
-        let reuse_address = socket.options.reuse_address;
+        let reuse = socket.options.reuse();
         let counted = std::mem::take(&mut socket.counted);
         let Some(tuple) = socket.tuple() else {
             return;
@@ -380,7 +380,7 @@ impl Stack {
             self.flows.remove(&tuple);
         }
         if counted {
-            self.ports.remove_connection(tuple.local_address(), reuse_address);
+            self.ports.remove_connection(tuple.local_address(), reuse);
         }
     }
 
@@ -406,7 +406,7 @@ impl Stack {
         let Some(Socket { options, kind: Kind::Connection(connection), .. }) = self.sockets.get(slot) else {
             return;
         };
-        let mut entry = connection.to_time_wait(now, options.reuse_address);
+        let mut entry = connection.to_time_wait(now, options.reuse());
         // The peer may have retransmitted its FIN during the pause, and all copies arrive now. The first ACK closes
         // the peer's connection, and a second would provoke an RST, so start the ACK rate limit.
         if self.thawed_at.is_some_and(|at| now.since(at) < AFTER_THAW) {
@@ -443,7 +443,7 @@ impl Stack {
         if self.flows.get(&entry.tuple) == Some(&Flow::TimeWait(index)) {
             self.flows.remove(&entry.tuple);
         }
-        self.ports.remove_connection(entry.tuple.local_address(), entry.reuse_address);
+        self.ports.remove_connection(entry.tuple.local_address(), entry.reuse());
     }
 
     fn drop_half_open(&mut self, index: u32) -> Option<HalfOpen> {

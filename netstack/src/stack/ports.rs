@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::slab::Slab;
 use super::socket::{Kind, Party, Socket};
+use crate::Reuse;
 use crate::hash::Key;
 
 /// The users of one port.
@@ -12,18 +13,16 @@ use crate::hash::Key;
 struct Port {
     /// Sockets that were bound to the port by `bind` or `listen`.
     owners: Vec<u32>,
-    /// Counts of accepted, auto-bound and TIME-WAIT connections on the port, with one entry per local address.
+    /// Counts of accepted, auto-bound and TIME-WAIT connections on the port.
     connections: Vec<Connections>,
 }
 
-/// Connections on one address and port.
+/// Connections with one address, port and mode of sharing.
 #[derive(Clone, Copy, Debug)]
 struct Connections {
     address: IpAddr,
-    /// The number of connections with `SO_REUSEADDR`.
-    shared: u32,
-    /// The number of connections without `SO_REUSEADDR`.
-    exclusive: u32,
+    reuse: Reuse,
+    count: u32,
 }
 
 /// All ports in use.
@@ -58,28 +57,20 @@ impl Ports {
         }
     }
 
-    pub(crate) fn add_connection(&mut self, local: SocketAddr, reuse_address: bool) {
-        let entry = self.ports.entry(local.port()).or_default();
-        let known = entry.connections.iter().position(|connections| connections.address == local.ip());
-        let index = known.unwrap_or_else(|| {
-            entry.connections.push(Connections { address: local.ip(), shared: 0, exclusive: 0 });
-            entry.connections.len() - 1
-        });
-        let connections = &mut entry.connections[index];
-        if reuse_address {
-            connections.shared += 1;
-        } else {
-            connections.exclusive += 1;
+    pub(crate) fn add_connection(&mut self, local: SocketAddr, reuse: Reuse) {
+        let all = &mut self.ports.entry(local.port()).or_default().connections;
+        match all.iter_mut().find(|it| (it.address, it.reuse) == (local.ip(), reuse)) {
+            Some(connections) => connections.count += 1,
+            None => all.push(Connections { address: local.ip(), reuse, count: 1 }),
         }
     }
 
-    pub(crate) fn remove_connection(&mut self, local: SocketAddr, reuse_address: bool) {
+    pub(crate) fn remove_connection(&mut self, local: SocketAddr, reuse: Reuse) {
         let Some(entry) = self.ports.get_mut(&local.port()) else { return };
-        for connections in entry.connections.iter_mut().filter(|connections| connections.address == local.ip()) {
-            let count = if reuse_address { &mut connections.shared } else { &mut connections.exclusive };
-            *count = count.saturating_sub(1);
-        }
-        entry.connections.retain(|connections| connections.shared > 0 || connections.exclusive > 0);
+        entry.connections.retain_mut(|it| {
+            it.count -= u32::from((it.address, it.reuse) == (local.ip(), reuse));
+            it.count > 0
+        });
         self.forget_if_free(local.port());
     }
 
@@ -105,9 +96,9 @@ impl Ports {
         let Some(entry) = self.ports.get(&claim.address.port()) else {
             return false;
         };
-        let taken = entry.connections.iter().any(|connections| {
-            overlap(claim.address.ip(), claim.v6only, connections.address, false)
-                && (connections.exclusive > 0 || !claim.reuse_address)
+        let taken = entry.connections.iter().any(|Connections { address, reuse, .. }| {
+            let is_shared = reuse.address && claim.reuse_address || reuse.port && claim.reuse_port;
+            !is_shared && overlap(claim.address.ip(), claim.v6only, *address, false)
         });
         let party = sockets.get(except).map_or(Party::Neutral, |socket| socket.party);
         // A socket that starts listening passed this check when it was bound. In a takeover, the connections are those of

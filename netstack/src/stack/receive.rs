@@ -555,7 +555,7 @@ impl Stack {
         socket.counted = true;
         self.ports.add_connection(
             tuple.local_address(),
-            self.sockets.get(slot).is_some_and(|socket| socket.options.reuse_address),
+            self.sockets.get(slot).map(|socket| socket.options.reuse()).unwrap_or_default(),
         );
         self.flows.insert(*tuple, Flow::Socket(slot));
         if let Some(queue) = self.sockets.get_mut(listener).and_then(Socket::listener_mut) {

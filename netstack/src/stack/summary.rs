@@ -6,7 +6,7 @@
 use super::slab::Slab;
 use super::socket::Socket;
 use crate::tcp::Tuple;
-use crate::{Instant, SocketId, State};
+use crate::{Instant, Reuse, SocketId, State};
 
 /// A connection's entries in the lookup tables and timer queues.
 #[derive(Clone, Copy, Debug)]
@@ -16,7 +16,7 @@ pub(super) struct Summary {
     pub tuple: Tuple,
     pub is_open: bool,
     pub counted: bool,
-    pub reuse_address: bool,
+    pub reuse: Reuse,
     pub deadline: Option<Instant>,
     /// The time of the last activity, if it is idle.
     pub idle_since: Option<Instant>,
@@ -32,7 +32,7 @@ impl Summary {
             tuple: connection.tuple,
             is_open: connection.state != State::Closed,
             counted: socket.counted,
-            reuse_address: socket.options.reuse_address,
+            reuse: socket.options.reuse(),
             deadline: connection.next_timeout(),
             idle_since: connection.idle_since(),
         })

@@ -107,6 +107,8 @@ impl Stack {
             };
             let env = Env { now, config: &self.config, is_lean: self.is_lean, options };
             connection.update_deferred_ack(self.more_queued);
+            // With this option, sending makes room. Otherwise only an ACK does.
+            let was_full = !matches!(options.notsent_lowat, 0 | u32::MAX) && connection.send_space(&env) == 0;
             let Some(emission) = connection.poll_output(&env) else {
                 connection.account(&self.budget);
                 if connection.is_ack_pending() {
@@ -120,6 +122,9 @@ impl Stack {
             // The connection may have more to send, so requeue it at the back.
             socket.ready = true;
             self.ready.push_back(slot);
+            if was_full {
+                self.note_change(slot);
+            }
             if !looped {
                 return Some(plan);
             }

@@ -35,6 +35,9 @@ pub(crate) struct TimeWait {
     pub(crate) ends_at: Instant,
     /// Whether the local port may be bound again meanwhile (`SO_REUSEADDR`).
     pub(crate) reuse_address: bool,
+    /// The same for `SO_REUSEPORT`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) reuse_port: bool,
 }
 
 /// The action to take for a segment in TIME-WAIT.
@@ -50,6 +53,10 @@ pub(crate) enum Disposition {
 }
 
 impl TimeWait {
+    pub(crate) const fn reuse(&self) -> crate::Reuse {
+        crate::Reuse { address: self.reuse_address, port: self.reuse_port }
+    }
+
     /// RFC 9293 (3.10.7.4) for TIME-WAIT; RFC 1337: an RST doesn't end it.
     pub(crate) fn classify(&mut self, now: Instant, segment: &Segment<'_>) -> Disposition {
         let value = segment.options.timestamps.map(|(value, _)| value).filter(|_| self.timestamps);

@@ -7,6 +7,7 @@ mod datagrams;
 mod exchanges;
 mod freeze_thaw;
 mod golden;
+mod options;
 mod pair;
 mod path_mtu;
 mod requirements;

@@ -122,7 +122,7 @@ impl Controller {
         self.cwnd = cwnd.clamp(mss, WINDOW_MAX);
     }
 
-    /// Sets the initial window after the handshake. `lossy` means that the SYN was retransmitted (RFC 6298, 5.7).
+    /// Sets the initial window after the handshake. `lossy` means that it has timed out repeatedly (RFC 6928, 2).
     pub(crate) fn start(&mut self, mss: usize, lossy: bool) {
         self.cwnd = if lossy { mss } else { INITIAL_WINDOW_SEGMENTS * mss };
     }

@@ -444,11 +444,10 @@ impl Connection {
         //# The sender SHOULD start or restart a loss probe PTO timer after transmitting new data
         let single = self.snd.outstanding() <= self.mss();
         let timeout = smoothed * 2 + if single { PEER_DELAY } else { PROBE_SLACK };
-        let at = now + timeout;
-        if self.timers.get(Timer::Retransmit).is_some_and(|rto| at < rto) {
-            self.timers.set(Timer::LossProbe, at);
-        } else {
-            self.timers.stop(Timer::LossProbe);
+        // A probe that would be late takes the place of the first timeout, which would collapse the window.
+        match self.timers.get(Timer::Retransmit) {
+            Some(rto) => self.timers.set(Timer::LossProbe, rto.min(now + timeout)),
+            None => self.timers.stop(Timer::LossProbe),
         }
     }
 

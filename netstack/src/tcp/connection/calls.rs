@@ -12,10 +12,6 @@ use crate::State;
 /// smaller ring is more likely to stay in the CPU cache.
 const SEND_SPACE_PER_CALL: usize = 256 << 10;
 
-/// The minimum effective `TCP_NOTSENT_LOWAT`. A lower one would produce small segments that Nagle's algorithm delays.
-/// Linux behaves similarly, because it checks the limit only before allocating each skb of about this size.
-const NOTSENT_LOWAT_MIN: usize = 64 << 10;
-
 impl Connection {
     /// Whether the program may still send.
     pub(crate) const fn can_send(&self) -> bool {
@@ -30,7 +26,8 @@ impl Connection {
         let space = self.send_limit(env).saturating_sub(self.snd.queued());
         match env.options.notsent_lowat {
             0 | u32::MAX => space,
-            low => space.min((low as usize).max(NOTSENT_LOWAT_MIN).saturating_sub(self.snd.unsent_payload())),
+            // With less than a segment, Nagle's algorithm would delay all data.
+            low => space.min((low as usize).max(self.mss()).saturating_sub(self.snd.unsent_payload())),
         }
     }
 
@@ -58,6 +55,11 @@ impl Connection {
         self.snd.commit(written);
         self.before_sending(env);
         written
+    }
+
+    /// `MSG_MORE` of the write that ends `ahead` bytes after the queued data.
+    pub(crate) fn expect_more(&mut self, ahead: usize) {
+        self.awaits_more = [self.awaits_more[1], Some(self.snd.end() + ahead)];
     }
 
     /// Queues `bytes` regardless of the send buffer's limit.

@@ -250,6 +250,7 @@ impl Connection {
             };
         let scaling = options.window_scale.is_some();
         self.agree(
+            env,
             Agreed { timestamps: options.timestamps.is_some(), sack: options.sack_permitted, scaling, ecn },
             options.mss.unwrap_or(default_mss(self.tuple.local)).max(MSS_MIN),
             options.window_scale.unwrap_or(0).min(SCALE_MAX),

@@ -91,7 +91,7 @@ impl Connection {
     }
 
     /// Creates the TIME-WAIT record that replaces this connection.
-    pub(crate) fn to_time_wait(&self, now: Instant, reuse_address: bool) -> TimeWait {
+    pub(crate) fn to_time_wait(&self, now: Instant, reuse: crate::Reuse) -> TimeWait {
         let window = self.rcv.window();
         TimeWait {
             tuple: self.tuple,
@@ -105,7 +105,8 @@ impl Connection {
             timestamp_recent_at: self.timestamps.recent_at,
             acked_at: None,
             ends_at: now + time_wait::DURATION,
-            reuse_address,
+            reuse_address: reuse.address,
+            reuse_port: reuse.port,
         }
     }
 

@@ -97,6 +97,10 @@ pub(crate) struct Connection {
     small_end: Seq,
     /// Data up to this point is sent despite `TCP_CORK` and Nagle's algorithm.
     uncorked: Seq,
+    /// The ends of the last two writes with `MSG_MORE`. The later one may not have arrived yet. A migration forgets
+    /// them, and so sends their data early.
+    #[serde(skip)]
+    awaits_more: [Option<Seq>; 2],
     /// Error reported by ICMP, which matters only if the connection times out (RFC 1122, 4.2.3.9).
     soft_error: Option<SocketError>,
     last_data_sent: Instant,

@@ -99,6 +99,7 @@ impl Connection {
             opened_at: now,
             small_end: Seq::default(),
             uncorked: Seq::default(),
+            awaits_more: [None; 2],
             soft_error: None,
             last_data_sent: now,
             last_data_received: now,
@@ -135,7 +136,7 @@ impl Connection {
         connection.syn_repeated = half.timeouts;
         connection.syn_sent_at = half.sent_at;
         connection.size.own = half.own_mss;
-        connection.agree(half.agreed, half.peer_mss, half.snd_scale);
+        connection.agree(env, half.agreed, half.peer_mss, half.snd_scale);
         connection.timestamps.recent = half.timestamp_recent;
         connection.timestamps.recent_at = half.timestamp_recent_at;
         let irs = Seq::initial(half.irs);
@@ -147,9 +148,13 @@ impl Connection {
         connection
     }
 
-    pub(super) fn agree(&mut self, agreed: Agreed, peer_mss: u16, snd_scale: u8) {
+    pub(super) fn agree(&mut self, env: &Env<'_>, agreed: Agreed, peer_mss: u16, snd_scale: u8) {
         self.agreed = agreed;
-        self.size.peer = peer_mss;
+        // As on Linux, `TCP_MAXSEG` limits both directions, and only if it is set before the handshake.
+        self.size.peer = match env.options.max_segment {
+            0 => peer_mss,
+            set => peer_mss.min(set.max(MSS_MIN)),
+        };
         self.window.scale = snd_scale;
     }
 
@@ -161,8 +166,8 @@ impl Connection {
         self.timers.stop(Timer::Retransmit);
         self.rtt.on_established(self.syn_repeated > 0);
         //= https://www.rfc-editor.org/rfc/rfc6928#section-2
-        //# If the SYN was lost, the initial window is one segment.
-        self.congestion.start(self.mss(), self.syn_repeated > 0);
+        //# If the SYN or SYN-ACK was retransmitted more than once, the initial window is one segment.
+        self.congestion.start(self.mss(), self.syn_repeated > 1);
         self.set_keepalive(env);
     }
 }

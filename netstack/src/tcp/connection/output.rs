@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::super::recovery::{Frto, Phase, Probe};
+use super::super::recovery::{DUPLICATE_THRESHOLD, Frto, Phase, Probe};
 use super::super::segment::{Flags, Header};
 use super::super::send::Chunk;
 use super::super::seq::Seq;
@@ -424,7 +424,7 @@ impl Connection {
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.8.6
         //# However, a sending TCP peer MUST be robust against window shrinking, which may cause the "usable window"
         //# (see Section 3.8.6.2.1) to become negative (MUST-34).
-        let congestion = self.congestion.cwnd().saturating_sub(self.snd.pipe());
+        let congestion = (self.congestion.cwnd() + self.limited_transmit_bytes()).saturating_sub(self.snd.pipe());
         if unsent == 0 {
             // Only the FIN is left. It needs room in the peer's window, but not in cwnd.
             if window == 0 {
@@ -462,6 +462,14 @@ impl Connection {
         (whole > 0).then_some(whole)
     }
 
+    /// RFC 3042 for a peer without SACK, whose duplicate ACKs don't reduce the data that counts as in flight.
+    fn limited_transmit_bytes(&self) -> usize {
+        match self.recovery.phase {
+            Phase::Open => self.recovery.duplicates.min(DUPLICATE_THRESHOLD - 1) * self.mss(),
+            _ => 0,
+        }
+    }
+
     /// The length to send when a window allows less than `wanted`. Sends only full segments (RFC 9293, 3.8.6.2.1), and
     /// may wait briefly in order to send a larger packet.
     fn limited_len(
@@ -488,8 +496,9 @@ impl Connection {
         }
         // Linux's `tcp_tso_should_defer`.
         let enough = (self.window.size.min(self.congestion.cwnd()) / 3).max(segment);
-        let may_defer =
-            outstanding > 0 && matches!(self.recovery.phase, Phase::Open) && whole < enough && whole < wanted;
+        // After a sign of loss, each new segment draws an ACK that helps to detect it.
+        let is_in_order = self.recovery.phase == Phase::Open && self.snd.sacked() == 0 && self.recovery.duplicates == 0;
+        let may_defer = outstanding > 0 && is_in_order && whole < enough && whole < wanted;
         if may_defer {
             let age = self.snd.first_chunk().map_or(Duration::ZERO, |chunk| env.now.since(chunk.sent_at));
             if age * 2 >= self.rtt.smoothed().unwrap_or_default() {
@@ -499,7 +508,7 @@ impl Connection {
         Some(whole)
     }
 
-    /// Whether `TCP_CORK` or Nagle's algorithm (in Minshall's variant) holds back a partial segment.
+    /// Whether `TCP_CORK`, `MSG_MORE` or Nagle's algorithm (in Minshall's variant) holds back a partial segment.
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.7.4
     //# A TCP implementation SHOULD implement the Nagle algorithm to coalesce short segments (SHLD-7).
     //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.1.2
@@ -511,7 +520,7 @@ impl Connection {
         if self.uncorked > self.snd.nxt() || self.snd.is_urgent() {
             return false;
         }
-        if env.options.cork {
+        if env.options.cork || self.awaits_more.contains(&Some(self.snd.end())) {
             //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.1.2
             //# (1) MUST NOT buffer data indefinitely (MUST-60), and (2) MUST set the PSH bit in the last buffered
             //# segment (i.e., when there is no more queued data to be sent) (MUST-61).

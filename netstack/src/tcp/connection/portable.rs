@@ -49,7 +49,7 @@ impl Connection {
             (from.timestamps_at(now), from.scales.unwrap_or_default());
         let iss = from.snd_una.wrapping_sub(1 + u32::from(is_fin_acked));
         let mut new = Connection::new(env, Parameters { iss, timestamp_offset, ..fresh }, State::Established);
-        new.agree(from.agreed(), from.mss.max(MSS_MIN), snd_scale);
+        new.agree(env, from.agreed(), from.mss.max(MSS_MIN), snd_scale);
         new.rcv.synchronize(Seq::initial(from.first_unread().wrapping_sub(1)), rcv_scale, 0);
         new.rcv.import(&from.unread, from.has_received_fin, from.rcv_wnd as usize);
         (new.timestamps.recent, new.timestamps.recent_at, new.timestamps.last_ack_sent) = (recent, now, new.rcv.nxt());

@@ -33,6 +33,10 @@ impl Connection {
     pub(crate) fn handle_timeout(&mut self, env: &Env<'_>) -> Result<(), Verdict> {
         while let Some(timer) = self.timers.take_due(env.now) {
             match timer {
+                // The probe is due too, and comes first.
+                Timer::Retransmit if self.timers.get(Timer::LossProbe).is_some() && self.may_probe_tail() => {
+                    self.timers.set(Timer::Retransmit, env.now + self.rtt.rto());
+                }
                 Timer::Retransmit => self.on_retransmission_timeout(env)?,
                 Timer::Reorder => {
                     let lost = self.detect_loss(env.now) > 0 && !self.handle_lost_mtu_probe(env.now);
@@ -44,7 +48,7 @@ impl Connection {
                     }
                 }
                 Timer::LossProbe => {
-                    if self.snd.outstanding() > 0 && self.recovery.phase == Phase::Open {
+                    if self.may_probe_tail() {
                         self.probing.due = Some(ProbeKind::TailLoss);
                     }
                 }
@@ -65,6 +69,10 @@ impl Connection {
             }
         }
         Ok(())
+    }
+
+    fn may_probe_tail(&self) -> bool {
+        self.snd.outstanding() > 0 && self.recovery.phase == Phase::Open
     }
 
     fn recovery_window(&mut self, mss: usize) -> usize {

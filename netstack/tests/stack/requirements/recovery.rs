@@ -37,19 +37,47 @@ fn the_first_flight_is_ten_segments() {
 }
 
 #[test]
-fn a_lost_syn_gives_a_window_of_one_and_an_rto_of_3_s() {
+fn a_lost_syn_gives_an_rto_of_3_s_and_a_second_one_a_window_of_one() {
     //= https://www.rfc-editor.org/rfc/rfc6298#section-5.7
     //= type=test
     //# If the SYN was retransmitted, data transfer starts with an RTO of three seconds.
     //= https://www.rfc-editor.org/rfc/rfc6928#section-2
     //= type=test
-    //# If the SYN was lost, the initial window is one segment.
+    //# If the SYN or SYN-ACK was retransmitted more than once, the initial window is one segment.
+    for (delay, window) in [(2 * SECOND - SECOND / 2, 10), (4 * SECOND, 1)] {
+        for mut wire in both_with(&plain()) {
+            let (id, _) = wire.connect();
+            wire.wait(delay);
+            wire.send(raw(ACK | 2, 0, 1).options(&MSS).window(60_000));
+            let info = wire.stack.tcp_info(wire.now, id);
+            assert_eq!((info.snd_cwnd, info.rto), (window, 3 * SECOND));
+        }
+    }
+}
+
+#[test]
+fn limited_transmit_needs_no_sack_and_does_not_wait_for_a_larger_packet() {
+    for mut wire in Wire::both().chain(both_with(&plain())) {
+        let id = wire.established_with(&MSS, raw(ACK, 1, 1).window(60_000));
+        let mss = wire.family.mss() as i64;
+        wire.write(id, &vec![0; 20 * mss as usize]);
+        wire.wait(SECOND / 10);
+        for next in [10, 11, 0] {
+            assert_eq!(starts(&wire.send(raw(ACK, 1, 1).window(60_000))), [1 + next * mss]);
+        }
+    }
+}
+
+#[test]
+fn a_probe_that_would_be_late_replaces_the_first_timeout() {
     for mut wire in both_with(&plain()) {
-        let (id, _) = wire.connect();
-        wire.wait(SECOND + SECOND / 2);
-        wire.send(raw(ACK | 2, 0, 1).options(&MSS).window(60_000));
-        let info = wire.stack.tcp_info(wire.now, id);
-        assert_eq!((info.snd_cwnd, info.rto), (1, 3 * SECOND));
+        let id = wire.established();
+        wire.write(id, b"lost");
+        let rto = wire.stack.tcp_info(wire.now, id).rto;
+        for window in [10, 1] {
+            assert_eq!(starts(&wire.wait(rto)), [1]);
+            assert_eq!(wire.stack.tcp_info(wire.now, id).snd_cwnd, window);
+        }
     }
 }
 
