@@ -157,11 +157,11 @@ pub(crate) const TCP_UNSUPPORTED: [i32; 9] = [
 pub(crate) const IOCTL_NOTIFIED: [i32; 2] = [SIOCOUTQNSD, SIOCOUTQ];
 
 /// Send and receive syscalls, the index of their flags argument, and the flags that cause interception: MSG_OOB (the
-/// bridge must check for urgent data from then on), MSG_ERRQUEUE (Unix sockets have no error queue), and MSG_PEEK with
-/// MSG_WAITALL (Unix sockets don't wait for the full length).
+/// bridge must check for urgent data from then on), MSG_MORE and MSG_ERRQUEUE (Unix sockets have neither), and
+/// MSG_PEEK with MSG_WAITALL (Unix sockets don't wait for the full length).
 pub(crate) const FLAGS_NOTIFIED: [([i64; 2], u32, &[i32]); 4] = [
     ([libc::SYS_sendto, libc::SYS_sendmmsg], 3, &[libc::MSG_OOB]),
-    ([libc::SYS_sendmsg, libc::SYS_sendmsg], 2, &[libc::MSG_OOB]),
+    ([libc::SYS_sendmsg, libc::SYS_sendmsg], 2, &[libc::MSG_OOB, libc::MSG_MORE]),
     ([libc::SYS_recvfrom, libc::SYS_recvmmsg], 3, &[libc::MSG_ERRQUEUE, libc::MSG_PEEK | libc::MSG_WAITALL]),
     ([libc::SYS_recvmsg, libc::SYS_recvmsg], 2, &[libc::MSG_ERRQUEUE, libc::MSG_PEEK | libc::MSG_WAITALL]),
 ];

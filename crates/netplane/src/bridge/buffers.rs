@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-use netstack::{Charge, Instant, MemoryBudget};
+use netstack::{Charge, Instant, MemoryBudget, TcpOptions};
 use sys::socket::unix;
 
 /// The period over which a rate is measured.
@@ -51,11 +51,18 @@ impl Size {
     }
 }
 
+/// `TCP_NOTSENT_LOWAT` as a chosen size of the program's end, which is then writable with at most half as much data.
+pub(super) fn unsent_max(options: &TcpOptions) -> Option<usize> {
+    (!matches!(options.notsent_lowat, 0 | u32::MAX)).then_some(MINIMAL_BYTES.max(options.notsent_lowat as usize))
+}
+
 /// One direction of a pair.
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
     pub size: Size,
     wanted: Size,
+    /// The `TCP_NOTSENT_LOWAT` for which it was sized.
+    pub notsent_lowat: u32,
     period_start: Instant,
     /// The bytes of this period and of the previous one.
     passed: [usize; 2],

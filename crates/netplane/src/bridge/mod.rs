@@ -15,6 +15,7 @@
 //! * `buffers` sizes the pairs and accounts for their memory.
 //! * `socket` is the state of one socket; `processes` and `keys` locate sockets among the job's fds.
 //! * `packet_sockets` tracks whether the job has packet or raw sockets.
+//! * `send_flags` passes `MSG_MORE` to the stack.
 //! * `lost_options` notices options of kernel sockets that a migration can't keep.
 //! * `delegation` passes connections to other threads, and `shard` serves them there.
 //! * `takeover` tells the sockets of two versions of the job apart during an upgrade.
@@ -46,6 +47,7 @@ pub(crate) mod prepared;
 pub(crate) mod processes;
 mod queued_data;
 mod recorded;
+mod send_flags;
 pub(crate) mod shard;
 pub(crate) mod sockaddr;
 mod socket;

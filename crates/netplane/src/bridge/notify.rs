@@ -12,7 +12,7 @@ use sys::socket::unix::{self, Half};
 use super::processes::has_capability;
 use super::sockaddr::{self, Family, Given, Purpose};
 use super::socket::{End, Ended, Phase, Socket, Undelivered};
-use super::{Bridge, RefusedAsyncIo, abi, errno};
+use super::{Bridge, RefusedAsyncIo, abi, errno, send_flags};
 use api::sockets::SocketKey;
 
 /// The reply to an intercepted syscall.
@@ -106,6 +106,11 @@ impl Bridge {
             self.reply(call, None, Reply::Proceed);
             return;
         };
+        if send_flags::of(call).is_some_and(|flags| flags & libc::MSG_OOB == 0) {
+            drop(end);
+            self.note_more(call, key);
+            return self.reply(call, None, Reply::Proceed);
+        }
         if self.defer_for(call, key) {
             return;
         }

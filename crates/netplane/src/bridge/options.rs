@@ -90,6 +90,10 @@ impl Bridge {
             Some(TcpOption::FreeBind(on)) => {
                 self.set_alias(key, (level, name), on.into(), |on| TcpOption::FreeBind(on != 0))?;
             }
+            Some(option @ TcpOption::NotSentLowat(_)) => {
+                self.set_stack_option(key, option)?;
+                self.resize_program_buffer(key);
+            }
             Some(option) => self.set_stack_option(key, option)?,
             None if treatment.is_some() => {
                 inert::record(self.sockets.get_mut(&key).ok_or(libc::EBADF)?, level, name, value)?;

@@ -10,6 +10,7 @@ use netstack::{Handled, Instant, RxPacket, Shutdown, SocketError, SocketId, Stat
 use sys::fd;
 use sys::socket::unix::{self, Half, Receive};
 
+use super::buffers::unsent_max;
 use super::socket::{Connected, End, Ended, Phase, Socket};
 use super::zero_copy::ZeroCopySender;
 use super::{Bridge, errno};
@@ -119,7 +120,8 @@ impl Bridge {
         };
         match verdict {
             Verdict::Open => {
-                if end.from_program.needs_resize() {
+                let buffer = &end.from_program;
+                if buffer.needs_resize() || buffer.notsent_lowat != self.stack.tcp_options(id).notsent_lowat {
                     self.resize_program_buffer(key);
                 }
             }
@@ -145,10 +147,12 @@ impl Bridge {
         }
     }
 
-    /// Gives the program's end the size that its rate calls for.
-    fn resize_program_buffer(&mut self, key: SocketKey) {
+    /// Gives the program's end the size that its rate and its options call for.
+    pub(super) fn resize_program_buffer(&mut self, key: SocketKey) {
         let Some(Socket { phase: Phase::Connected { id, end, .. }, .. }) = self.sockets.get_mut(&key) else { return };
-        let (size, chosen) = (end.from_program.resize(), self.stack.tcp_options(*id).send_buffer);
+        let (size, options) = (end.from_program.resize(), self.stack.tcp_options(*id));
+        end.from_program.notsent_lowat = options.notsent_lowat;
+        let chosen = options.send_buffer.into_iter().chain(unsent_max(options)).min();
         // The search for a closed end would scan all descriptors.
         if !end.read_hung_up
             && let Some(theirs) = self.program_end(key)

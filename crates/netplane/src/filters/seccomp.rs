@@ -1,7 +1,8 @@
 //! The job's seccomp filter, which selects the syscalls that the bridge intercepts.
 //!
 //! Data path syscalls stay in the kernel, except splice(2), sendfile(2) without an offset, and calls with flags for
-//! urgent data, the error queue, or a full-length peek. Control calls are intercepted if their arguments could refer to
+//! urgent data, more data, the error queue, or a full-length peek.
+//! Control calls are intercepted if their arguments could refer to
 //! a TCP socket; for other fds the bridge lets the kernel execute them. Calls that would create an unmigratable socket
 //! or bypass this filter fail as on a kernel without the feature, so that programs use their fallback. This covers
 //! io_uring, Linux AIO, MPTCP, SCTP, machine-specific address families, the x32 ABI, and 32-bit socket calls.
@@ -13,9 +14,17 @@ use sys::process::seccomp::{ARCH_I386, Action, Assembler, Program, X32_BIT};
 
 use crate::bridge::{abi, keepalive_hook};
 
+/// A send(2) of this length or more isn't trapped for `MSG_MORE`, which bulk senders pass with every block. A power of two.
+const BULK_BYTES: u32 = 8 << 10;
+
 /// The seccomp filter to install on a job's init, before it starts any program of the job.
 pub fn filter() -> Program {
     let mut program = common(Action::Notify);
+    program.if_number(&[libc::SYS_sendto], |program| {
+        program.if_argument(3, libc::MSG_MORE.cast_unsigned(), &[libc::MSG_MORE], |program| {
+            program.if_argument(2, !(BULK_BYTES - 1), &[0], |program| program.finish(Action::Notify));
+        });
+    });
     for (numbers, flags, wanted) in abi::FLAGS_NOTIFIED {
         program.if_number(&numbers, |program| {
             for &wanted in wanted {
@@ -287,6 +296,12 @@ mod tests {
         assert_eq!(action(libc::SYS_recvfrom, &[3, 0, 1, libc::MSG_PEEK]), ALLOW);
         assert_eq!(action(libc::SYS_sendto, &[3, 0, 1, more]), ALLOW);
         assert_eq!(action(libc::SYS_recvmsg, &[3, 0, more]), ALLOW);
+    }
+
+    #[test]
+    fn msg_more_is_notified_except_in_bulk() {
+        assert_eq!([8191, 8192].map(|len| action(libc::SYS_sendto, &[3, 0, len, libc::MSG_MORE])), [NOTIFY, ALLOW]);
+        assert_eq!(action(libc::SYS_sendmsg, &[3, 0, libc::MSG_MORE]), NOTIFY);
     }
 
     #[test]

@@ -331,6 +331,13 @@ impl Stack {
         self.of_mut(id).tcp_set(now, id.of_stack(0), option)
     }
 
+    /// It has no effect on a home-routed socket.
+    pub(crate) fn tcp_expect_more(&mut self, id: SocketId, ahead: u32) {
+        if let Some(stack) = self.of_mut(id).as_here() {
+            stack.tcp_expect_more(id.of_stack(0), ahead);
+        }
+    }
+
     pub(crate) fn tcp_options(&self, id: SocketId) -> &TcpOptions {
         self.of(id).tcp_options(id.of_stack(0))
     }
