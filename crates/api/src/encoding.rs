@@ -75,6 +75,8 @@ pub enum AnyShimRequest {
     Container(crate::added_containers::ContainerRequest),
     /// A request about the job's network policy.
     Policy(crate::PolicyRequest),
+    /// A request about the job's log.
+    Log(crate::LogRequest),
 }
 
 impl AnyShimRequest {

@@ -160,7 +160,9 @@ pub use reply::{ApiError, ErrorKind, Reply};
 pub use request::Request;
 pub use run_request::RunRequest;
 pub use seccomp::Seccomp;
-pub use shim::{EnvironmentFile, OpenFile, ShimEvent, ShimReport, ShimRequest, ShimState, ShimStatus, shim_listener};
+pub use shim::{
+    EnvironmentFile, LogRequest, OpenFile, ShimEvent, ShimReport, ShimRequest, ShimState, ShimStatus, shim_listener,
+};
 pub use signal::parse_signal;
 pub use standby::{Failover, Standby, StandbyChoice, StandbyStatus, StandbyUpdate};
 pub use status::{

@@ -19,6 +19,15 @@ use crate::health::HealthReport;
 use crate::job::{Exit, HomeView, NodeAddress, SocketPlacement};
 use crate::reply::ApiError;
 
+/// A request about a job's log. Shims before release 0.5 close the connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum LogRequest {
+    /// Adds a line from migd to the job's standard error. Reply: `()`.
+    Notice(String),
+}
+
 /// A request to a shim: the first frame on each connection to `shim.sock`. Each variant names the type in its
 /// [`Reply`](crate::Reply).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -348,6 +348,7 @@ fn start_cluster_tasks(node: &Arc<Daemon>) {
     tasks.spawn("standby copies", daemon_jobs::standby::run(Arc::clone(&node.lifecycle)));
     tasks.spawn("copies of binds", daemon_storage::binds::sweep::run(Arc::clone(&node.storage)));
     tasks.spawn("sweep", sweep::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn("addressed sends", daemon_jobs::addressed_sends::watch(Arc::clone(&node.lifecycle)));
     tasks.spawn("witness", daemon_jobs::witness::run(Arc::clone(&node.lifecycle)));
     tasks.spawn("handover", daemon_jobs::handover::run(Arc::clone(&node.lifecycle)));
     if node.network.options().metrics_listen.is_some() {

@@ -150,6 +150,10 @@ impl Server {
             AnyShimRequest::Usage(api::stats::UsageRequest::SocketMemory) => {
                 return connection.send(&Reply::from(self.request_main(Command::SocketMemory).await)).await;
             }
+            AnyShimRequest::Log(api::LogRequest::Notice(line)) => {
+                self.shared.stdio.borrow().iter().for_each(|stdio| stdio.append_notice(&line));
+                return connection.send(&Reply::Ok(())).await;
+            }
             AnyShimRequest::Mount(api::MountRequest::Rebind) => {
                 return connection.send(&Reply::from(self.request_main(Command::Rebind).await)).await;
             }

@@ -14,6 +14,7 @@
 //! | `refresh` | `migd refresh` |
 //! | `live_settings` | changes a running job's limits and network policy |
 //! | [`relocate`] | hands a job that doesn't run to another node |
+//! | [`addressed_sends`] | reports a job that needs the kernel TCP engine |
 //! | [`held_addresses`], [`retention`] | a stopped job's addresses; the limits on exited jobs |
 //! | [`sweep`] | corrects the records of jobs that this node lacks |
 //! | [`query`] | a job's details, and queries to its shim |
@@ -41,6 +42,7 @@
 
 #![allow(missing_docs, reason = "items are public only for the other crates of the daemon")]
 
+pub mod addressed_sends;
 pub mod adopt;
 pub mod attach;
 pub mod capture;

@@ -5,12 +5,13 @@
 //! | interfaces, addresses, routes, netfilter | [`netlink`], [`iptables`] |
 //! | TUN and TAP devices | [`tun`] |
 //! | packet sockets | [`packet`], [`capture`], [`multicast`]; ARP and NDP frames in [`neighbours`] |
-//! | eBPF | [`ebpf`], [`intercept`], [`option_hook`] |
+//! | eBPF | [`ebpf`], [`failed_sends`], [`intercept`], [`option_hook`] |
 //! | the state of TCP sockets | [`kernel_tcp`] |
 //! | interface settings | [`steering`] (RPS), [`receive_offload`] (LRO) |
 
 pub mod capture;
 pub mod ebpf;
+pub mod failed_sends;
 pub mod intercept;
 pub mod iptables;
 pub mod kernel_tcp;

@@ -109,6 +109,11 @@ impl ShimClient<'_> {
     }
 
     #[boxed]
+    pub async fn add_notice(&self, line: String) -> Response<()> {
+        self.request(&api::LogRequest::Notice(line)).await
+    }
+
+    #[boxed]
     pub async fn socket_memory(&self) -> Response<u64> {
         self.request(&api::stats::UsageRequest::SocketMemory).await
     }
