@@ -234,6 +234,11 @@ impl NetPlane {
         self.request(Command::Obstacle).unwrap_or_default()
     }
 
+    /// A socket that keeps the job from switching its engine.
+    pub fn switch_obstacle(&self) -> Option<api::Obstacle> {
+        self.request(Command::SwitchObstacle).unwrap_or_default()
+    }
+
     /// Makes a freeze also take the images of the sockets that it omits, and fail if one differs from its preview. Call
     /// it before [`NetPlane::preview`].
     pub fn verify_idle_state(&self) {

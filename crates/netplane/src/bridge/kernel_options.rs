@@ -44,7 +44,7 @@ impl SocketOptions {
     pub(crate) fn of_orphan(family: Family) -> SocketOptions {
         SocketOptions {
             family,
-            tcp: TcpOptions { reuse_address: true, ..TcpOptions::default() },
+            tcp: TcpOptions { reuse_address: true, reuse_port: true, ..TcpOptions::default() },
             other: BridgeOptions::default(),
         }
     }

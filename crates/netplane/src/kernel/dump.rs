@@ -7,7 +7,6 @@ use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use api::Obstacle;
 use api::sockets::SocketKey;
 use netstack::portable::{Connection, Endpoint};
 use netstack::{Instant, SocketId, Stack, StackImage, State};
@@ -15,7 +14,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use sys::net::kernel_tcp::{Record, Role};
 
 use super::descriptors::Descriptors;
-use super::{KernelTcp, decode, queues};
+use super::{KernelTcp, decode, obstacles, queues};
 use crate::bridge::kernel_options::SocketOptions;
 use crate::bridge::{BridgeImage, Connect, Family, ProgramSocket, SocketImage};
 use crate::freeze::Freeze;
@@ -52,19 +51,6 @@ impl Precopy {
 }
 
 impl KernelTcp {
-    /// The first socket that can't migrate.
-    pub(crate) fn obstacle(&self) -> Option<Obstacle> {
-        self.inspector.sockets().ok()?.iter().find_map(|record| self.obstacle_of(record))
-    }
-
-    fn obstacle_of(&self, record: &Record) -> Option<Obstacle> {
-        let message = format!("the TCP socket at {} uses {}", record.local, self.inspector.unsupported(record)?);
-        Some(
-            Obstacle::new("tcp_socket_feature", message)
-                .remedy("disable that feature in the program's configuration, and restart the job".to_owned()),
-        )
-    }
-
     /// The images of the idle connections among `keys`.
     pub(crate) fn precopy(&mut self, keys: &[SocketKey], reset: bool, stack: &Stack, now: Instant) -> NetPreview {
         let now_ms = decode::clock_ms();
@@ -126,6 +112,9 @@ impl KernelTcp {
         bridge: &mut BridgeImage,
         now: Instant,
     ) -> io::Result<StackImage> {
+        if let Some(obstacle) = obstacles::of_sysctls()? {
+            return Err(io::Error::other(obstacle.to_string()));
+        }
         let (now_ms, changed_only) = (decode::clock_ms(), freeze.changed_only);
         let mut precopy = self.precopy.take().filter(|_| changed_only).unwrap_or_else(|| Precopy::new(stack));
         let mut attempts = (0..ATTEMPTS).map(|_| self.read(&self.descriptors, &mut precopy, now_ms, freeze));

@@ -6,6 +6,7 @@
 //! | `cookies` | makes SYN cookies independent of the node |
 //! | `descriptors`, `decode`, `describe` | find and read the sockets |
 //! | `dump`, `restore` | the two conversions |
+//! | `obstacles` | finds the state that they can't convert |
 //! | `queues` | copies queued data before the pause |
 //! | `unsent` | keeps the send queues of slow clients short |
 //! | `trapped` | finds the socket of a trapped call |
@@ -19,6 +20,7 @@ mod decode;
 mod describe;
 mod descriptors;
 mod dump;
+mod obstacles;
 pub(crate) mod path;
 mod queues;
 mod restore;

@@ -69,6 +69,7 @@ pub(crate) enum Command {
     },
     Describe(Sender<Vec<SocketDescription>>),
     Obstacle(Sender<Option<api::Obstacle>>),
+    SwitchObstacle(Sender<Option<api::Obstacle>>),
     VerifyIdleState,
     SetRules(NetworkRules),
     SetPolicy(api::NetworkPolicy, Sender<()>),

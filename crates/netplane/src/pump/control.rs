@@ -17,6 +17,19 @@ use crate::kernel::KernelTcp;
 use crate::kernel::takeover::Takeover;
 
 impl Pump {
+    /// A socket that only the present engine can have.
+    fn switch_obstacle(&mut self) -> Option<api::Obstacle> {
+        let message = match &self.kernel {
+            Some(kernel) => {
+                let foreign = kernel.foreign_socket(&self.bridge.stack.as_here()?.config().addresses)?;
+                format!("the TCP socket at {foreign} has an address that --tcp user can't serve")
+            }
+            None if self.bridge.ids().into_iter().all(|id| id.stack() == 0) => return None,
+            None => "the job has TCP sockets in its own network namespace, which --tcp kernel can't restore".to_owned(),
+        };
+        Some(api::Obstacle::new("tcp_engine", message))
+    }
+
     /// Handles all queued commands. Sending a reply fails only if the caller has stopped waiting for it.
     pub(super) fn handle_commands(&mut self) -> std::ops::ControlFlow<()> {
         self.mailbox.wake.clear();
@@ -28,6 +41,7 @@ impl Pump {
                 Command::Load(reply) => _ = reply.send(self.load()),
                 Command::SocketMemory(reply) => _ = reply.send(self.socket_memory()),
                 Command::Obstacle(reply) => _ = reply.send(self.kernel.as_ref().and_then(KernelTcp::obstacle)),
+                Command::SwitchObstacle(reply) => _ = reply.send(self.switch_obstacle()),
                 Command::Freeze { stays, changed_only, parked, reply } => {
                     self.park();
                     let _freezing = self.kernel.as_ref().map(KernelTcp::announce_freeze);

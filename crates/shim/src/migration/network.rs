@@ -11,6 +11,7 @@ use anyhow::Context;
 use checkpoint::{ExternalKey, Preview};
 use netplane::{Arrival, HomeConnection, NetConfig, NetImage, NetPlane, RelayStats, SocketKey};
 use node_net::links::Links;
+use rustix::net::sockopt::{set_socket_linger, socket_linger};
 
 use super::sections::OutputCopy;
 use super::stats::Steps;
@@ -217,7 +218,7 @@ impl ProgramEnds {
     pub fn restore(self, tree: &mut checkpoint::Target, image: checkpoint::TreeImage) -> checkpoint::Result<()> {
         let ProgramEnds { mut streams, mut sockets } = self;
         tree.keep_early(|key| !matches!(key, ExternalKey::Socket(number) if sockets.contains_key(&SocketKey(number))));
-        tree.restore(image, &mut |key| {
+        let restored = tree.restore(image, &mut |key| {
             let end = match key {
                 ExternalKey::Socket(number) => sockets.remove(&SocketKey(number)),
                 ExternalKey::Stdio(number) => streams.remove(&number),
@@ -226,6 +227,11 @@ impl ProgramEnds {
                 let message = format!("{key:?} is not in the image, or was requested twice");
                 io::Error::new(io::ErrorKind::InvalidData, message)
             })
-        })
+        });
+        // The program has closed the others. Closing them again must not wait for their data, which can't leave yet.
+        for end in sockets.values().filter(|end| socket_linger(end).is_ok_and(|time| time > Some(Duration::ZERO))) {
+            let _ = set_socket_linger(end, None);
+        }
+        restored
     }
 }

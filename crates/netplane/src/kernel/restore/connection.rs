@@ -13,11 +13,10 @@ use sys::net::kernel_tcp::Injector;
 use sys::socket::unix::{self, Half};
 use sys::socket::{self, set_int_option};
 
+use super::ports::{EphemeralPorts, REPAIR_ON, leave_repair};
 use crate::bridge::{Connect, Family, abi};
 
 // linux/tcp.h
-const REPAIR_ON: i32 = 1;
-const REPAIR_OFF_NO_WP: i32 = -1;
 const RECV_QUEUE: i32 = 1;
 const SEND_QUEUE: i32 = 2;
 const TCPOPT_MSS: u32 = 2;
@@ -37,19 +36,9 @@ const SEGMENT_BYTES: usize = 8 << 10;
 pub(super) struct Repair<'a> {
     pub fd: BorrowedFd<'a>,
     pub family: Family,
+    pub ports: EphemeralPorts,
     pub connection: &'a Connection,
     pub injector: &'a Injector<'a>,
-}
-
-/// Binds a socket regardless of other users of the address, and leaves it in repair mode.
-pub(super) fn bind(fd: BorrowedFd<'_>, address: &[u8]) -> io::Result<()> {
-    set_int_option(fd, IPPROTO_TCP, libc::TCP_REPAIR, REPAIR_ON)?;
-    socket::bind(fd, address)
-}
-
-/// Leaves repair mode, which clears `SO_REUSEADDR`.
-pub(super) fn leave_repair(fd: BorrowedFd<'_>) -> io::Result<()> {
-    set_int_option(fd, IPPROTO_TCP, libc::TCP_REPAIR, REPAIR_OFF_NO_WP)
 }
 
 /// Silently drops a socket's connection, and leaves it bound and in repair mode. This makes epoll poll it again.
@@ -240,10 +229,7 @@ impl Repair<'_> {
     }
 
     fn connect(&self) -> io::Result<()> {
-        match socket::connect(self.fd, &self.family.encode(self.connection.remote)) {
-            Err(error) if error.raw_os_error() == Some(libc::EINPROGRESS) => Ok(()),
-            result => result,
-        }
+        self.ports.connect(self.fd, self.family, self.connection.local, self.connection.remote)
     }
 
     fn write(&self, range: std::ops::Range<usize>) -> io::Result<()> {

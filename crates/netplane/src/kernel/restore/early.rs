@@ -7,7 +7,8 @@ use api::sockets::SocketKey;
 use netstack::portable::Endpoint;
 use rustc_hash::FxHashMap;
 
-use super::connection::{self, Repair};
+use super::connection::Repair;
+use super::ports::{EphemeralPorts, leave_repair};
 use super::set_reuse;
 use crate::bridge::kernel_options::SocketOptions;
 use crate::bridge::{Connect, Family, ProgramSocket};
@@ -50,6 +51,7 @@ impl KernelTcp {
     /// Restores the connections of a preview. The pause restores those from a release whose previews lack the clock.
     pub(crate) fn restore_early(&mut self, preview: &NetPreview) -> io::Result<()> {
         let (Some(clock), injector) = (preview.clock, self.loopback.injector()) else { return Ok(()) };
+        let ports = EphemeralPorts::read()?;
         for (image, copy) in preview.sockets.iter().zip(&preview.stack) {
             let socket = image.clone().export(|id| copy.export(clock).filter(|_| id == copy.id()));
             let is_usual = |socket: &ProgramSocket| socket.alias.is_none() && !socket.is_read_shut;
@@ -60,10 +62,10 @@ impl KernelTcp {
             let restore = || {
                 let fd = socket.options.open()?;
                 socket.options.apply_to_unbound(fd.as_fd(), self.user)?;
-                connection::bind(fd.as_fd(), &family.encode(connection.local))?;
-                let repair = Repair { fd: fd.as_fd(), family, connection, injector: &injector };
+                ports.bind(fd.as_fd(), family, connection.local)?;
+                let repair = Repair { fd: fd.as_fd(), family, ports, connection, injector: &injector };
                 repair.rebuild(socket.connect)?;
-                connection::leave_repair(fd.as_fd())?;
+                leave_repair(fd.as_fd())?;
                 socket.options.apply(fd.as_fd())?;
                 socket.options.bind_to_device(fd.as_fd())?;
                 // Its listener comes later.

@@ -4,6 +4,7 @@
 
 pub(super) mod connection;
 pub(super) mod early;
+mod ports;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,6 +21,7 @@ use sys::socket::unix::{self, Half};
 use sys::socket::{self, set_int_option};
 
 use self::connection::Repair;
+use self::ports::EphemeralPorts;
 use super::path::{Mode, Selector};
 use super::{KernelTcp, decode};
 use crate::bridge::kernel_options::SocketOptions;
@@ -35,6 +37,7 @@ struct Rebuilt {
     fd: OwnedFd,
     socket: ProgramSocket,
     is_placed: bool,
+    ports: EphemeralPorts,
 }
 
 impl KernelTcp {
@@ -53,12 +56,12 @@ impl KernelTcp {
         let mut stack = thaw(image)?;
         self.early.values().try_for_each(|outdated| connection::disconnect(outdated.fd.as_fd()))?;
 
-        let injector = self.loopback.injector();
+        let (injector, ports) = (self.loopback.injector(), EphemeralPorts::read()?);
         let rebuild = |socket: ProgramSocket| {
             let early = self.early.remove(&socket.key).filter(|early| early.can_become(&socket));
             let (is_placed, is_bound) = early.as_ref().map_or((false, false), |it| (it.is_placed, it.socket.is_some()));
             let fd = early.map_or_else(|| socket.options.open(), |early| Ok(early.fd))?;
-            let rebuilt = Rebuilt { fd, socket, is_placed };
+            let rebuilt = Rebuilt { fd, socket, is_placed, ports };
             if !is_bound {
                 rebuilt.bind(self.user).map_err(|error| rebuilt.explain(error))?;
             }
@@ -73,10 +76,7 @@ impl KernelTcp {
 
         self.path.set_mode(Mode::Pump);
         // Data for a local peer must not arrive while that is in repair mode.
-        rebuilt
-            .iter()
-            .filter_map(|it| it.repair(&injector))
-            .try_for_each(|repair| connection::leave_repair(repair.fd))?;
+        rebuilt.iter().filter_map(|it| it.repair(&injector)).try_for_each(|repair| ports::leave_repair(repair.fd))?;
         self.loopback.set_blocked(false);
         for it in rebuilt {
             it.resume(&injector).map_err(|error| it.explain(error))?;
@@ -179,7 +179,13 @@ impl KernelTcp {
 impl Rebuilt {
     fn repair<'a>(&'a self, injector: &'a Injector<'a>) -> Option<Repair<'a>> {
         let Endpoint::Connection(connection) = &self.socket.endpoint else { return None };
-        Some(Repair { fd: self.fd.as_fd(), family: self.socket.options.family, connection, injector })
+        Some(Repair {
+            fd: self.fd.as_fd(),
+            family: self.socket.options.family,
+            ports: self.ports,
+            connection,
+            injector,
+        })
     }
 
     fn address(&self) -> Option<SocketAddr> {
@@ -194,18 +200,16 @@ impl Rebuilt {
     fn bind(&self, user: u32) -> io::Result<()> {
         let (fd, options) = (self.fd.as_fd(), &self.socket.options);
         options.apply_to_unbound(fd, user)?;
-        let is_connection = matches!(self.socket.endpoint, Endpoint::Connection(_));
-        if !is_connection {
-            options.apply(fd)?;
+        if let Endpoint::Connection(connection) = &self.socket.endpoint {
+            return self.ports.bind(fd, options.family, connection.local);
         }
+        options.apply(fd)?;
         let Some(address) = self.address() else { return Ok(()) };
-        connection::bind(fd, &options.family.encode(address))?;
-        if !is_connection {
-            connection::leave_repair(fd)?;
-            set_reuse(fd, true)?;
-        }
+        ports::bind(fd, &options.family.encode(address))?;
+        ports::leave_repair(fd)?;
+        set_reuse(fd, true)?;
         if let Endpoint::Listener(_, backlog, _) = self.socket.endpoint {
-            // The job's own sysctls are restored later.
+            // The job may have lowered the limit since, or come from a release that sends its sysctls later.
             if backlog > SOMAXCONN_DEFAULT
                 && std::fs::read_to_string(SOMAXCONN)?.trim().parse().is_ok_and(|max: u32| max < backlog)
             {

@@ -136,7 +136,7 @@ groups! {
     }
 }
 
-/// The members that hold socket options and nothing else. Some depend on the kernel's version or configuration.
+/// The members that hold socket options and nothing else. Without one, sockets that differ would count as equal.
 const OPTIONS: [(&str, &str); 5] = [
     ("sock_common", "skc_family skc_reuse skc_reuseport skc_ipv6only skc_bound_dev_if"),
     (
@@ -153,6 +153,9 @@ const OPTIONS: [(&str, &str); 5] = [
     ),
 ];
 const OPTIONS6: (&str, &str) = ("tcp6_sock.inet6", "hop_limit tclass pmtudisc rxopt srcprefs ucast_oif");
+/// The members that exist only with `CONFIG_NET_RX_BUSY_POLL`, as does [`BUSY_POLL`].
+const OPTIONAL: [&str; 2] = ["sk_ll_usec", "sk_prefer_busy_poll"];
+const BUSY_POLL: &str = "napi_busy_loop";
 
 /// The members that are zero unless the socket uses a feature that can't be read back.
 const FEATURES: [(&str, &str); 7] = [
@@ -216,8 +219,10 @@ impl Layout {
 
     fn find(btf: &Btf) -> io::Result<Layout> {
         let too_old = |_| io::Error::other("the kernel is older than Linux 6.9");
+        let has_busy_poll = btf.function(BUSY_POLL).is_ok();
         let options = OPTIONS.iter().chain([&OPTIONS6]).flat_map(|(structure, members)| {
-            members.split(' ').filter_map(move |member| btf.field(&format!("{structure}.{member}")).ok())
+            let required = members.split(' ').filter(move |member| has_busy_poll || !OPTIONAL.contains(member));
+            required.map(move |member| btf.field(&format!("{structure}.{member}")))
         });
         Ok(Layout {
             functions: Functions {
@@ -243,7 +248,7 @@ impl Layout {
             queues: Queues::find(btf)?,
             buffer: Buffer::find(btf)?,
             paging: Paging::find(btf)?,
-            options: options.collect(),
+            options: options.collect::<io::Result<_>>()?,
             features: FEATURES.iter().map(|(path, name)| Ok((btf.field(path)?, *name))).collect::<io::Result<_>>()?,
         })
     }

@@ -8,7 +8,7 @@
 //! | `layout` | the positions of the structures' members, from BTF |
 //! | `iterators`, `memory` | the programs that copy the structures |
 //! | `record`, `queues` | decode a socket and its data |
-//! | `self_test` | checks the decoding against a known connection |
+//! | `self_test` | checks the decoding and the restore with known connections |
 //! | `loopback` | delivers crafted segments, and adds connections to accept queues |
 
 mod iterators;
@@ -37,7 +37,7 @@ pub fn check() -> io::Result<()> {
     let test = || {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?;
         super::netlink::Netlink::open()?.set_up(loopback::INDEX, None, None)?;
-        Inspector::new().and_then(|_| Loopback::attach()).map(drop)
+        Inspector::new()?.test_restores(&Loopback::attach()?)
     };
     std::thread::spawn(test).join().map_err(|_| io::Error::other("the self-test panicked"))?
 }

@@ -1,27 +1,38 @@
-//! Reads a connection with known content, so that a kernel whose structures have another meaning is rejected.
+//! Reads and restores connections with known content, so that a kernel on which either has another result is rejected.
 
 use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use smoltcp::phy::ChecksumCapabilities;
+use smoltcp::wire::{IpProtocol, IpRepr, TcpPacket, TcpSeqNumber};
+
 use super::queues::PAGE_BYTES;
-use super::{Inspector, Role};
+use super::{Inspector, Loopback, Role};
 use crate::socket;
 
 /// The alignment of the direct mapping and of the array of `struct page` (Documentation/arch/x86/x86_64/mm.rst).
 const REGION_BYTES: u64 = 1 << 30;
 const REGIONS_MAX: u64 = 1 << 16;
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// `TCP_RECV_QUEUE` and `TCP_SEND_QUEUE` of the restored client, each with its first sequence number.
+const QUEUES: [(i32, i32); 2] = [(1, 1000), (2, 2000)];
+
+fn unknown() -> io::Error {
+    io::Error::other("the kernel's TCP sockets have an unknown structure")
+}
 
 impl Inspector {
     /// Finds the addresses that BTF doesn't provide, and tests the result.
     pub(super) fn calibrate(&mut self) -> io::Result<()> {
-        let unknown = || io::Error::other("the kernel's TCP sockets have an unknown structure");
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let mut client = TcpStream::connect_timeout(&listener.local_addr()?, Duration::from_secs(5))?;
+        let mut client = TcpStream::connect_timeout(&listener.local_addr()?, TIMEOUT)?;
         let (mut server, _) = listener.accept()?;
         // A reset leaves nothing in TIME-WAIT.
-        socket::set_option(server.as_fd(), libc::SOL_SOCKET, libc::SO_LINGER, &1_u64.to_le_bytes())?;
+        for end in [&server, &client] {
+            socket::set_option(end.as_fd(), libc::SOL_SOCKET, libc::SO_LINGER, &1_u64.to_le_bytes())?;
+        }
         let data: Vec<u8> = (0..2500_u32).flat_map(u32::to_le_bytes).collect();
         client.write_all(&data)?;
         server.read_exact(&mut [0])?;
@@ -35,11 +46,56 @@ impl Inspector {
         let is_right = (record.local, record.remote) == (server.local_addr()?, server.peer_addr()?)
             && self.unread(&record, at.rcv_nxt.wrapping_sub(at.copied_seq))? == data[1..];
 
-        // This comes last, because the cork's timer may send the data at any time, which makes reads fail.
-        socket::set_int_option(server.as_fd(), libc::IPPROTO_TCP, libc::TCP_CORK, 1)?;
+        // The client now drops all segments, so the server keeps its data. The cork leaves the second half unsent.
+        server.set_ttl(1)?;
+        socket::set_int_option(client.as_fd(), libc::IPPROTO_IP, libc::IP_MINTTL, 2)?;
         server.write_all(&data[..100])?;
-        let queued = self.unacknowledged(&self.socket(record.address)?, 100).ok();
-        (is_right && queued.is_none_or(|queued| queued == data[..100])).then_some(()).ok_or_else(unknown)
+        socket::set_int_option(server.as_fd(), libc::IPPROTO_TCP, libc::TCP_CORK, 1)?;
+        server.write_all(&data[100..200])?;
+        let queued = self.unacknowledged(&self.socket(record.address)?, 200)?;
+        (is_right && queued == data[..200]).then_some(()).ok_or_else(unknown)
+    }
+
+    /// Tests a restore for each IP version that the namespace has.
+    pub(super) fn test_restores(&self, loopback: &Loopback) -> io::Result<()> {
+        let v6 = match TcpListener::bind((Ipv6Addr::LOCALHOST, 0)) {
+            Err(error) if matches!(error.raw_os_error(), Some(libc::EAFNOSUPPORT | libc::EADDRNOTAVAIL)) => None,
+            bound => Some(bound?),
+        };
+        [TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?].iter().chain(&v6).try_for_each(|listener| {
+            let host = listener.local_addr()?.ip();
+            self.test_restore(loopback, listener)
+                .map_err(|error| io::Error::other(format!("a trial restore of a connection to {host} failed: {error}")))
+        })
+    }
+
+    /// Creates a client by repair and its other end in the accept queue, and finds the client's data there.
+    fn test_restore(&self, loopback: &Loopback, listener: &TcpListener) -> io::Result<()> {
+        let local = listener.local_addr()?;
+        let family = if local.is_ipv6() { libc::AF_INET6 } else { libc::AF_INET };
+        let client = TcpStream::from(socket::socket(family, libc::SOCK_STREAM, 0)?);
+        let set = |name, value| socket::set_int_option(client.as_fd(), libc::IPPROTO_TCP, name, value);
+        set(libc::TCP_REPAIR, 1)?;
+        for (queue, first) in QUEUES {
+            set(libc::TCP_REPAIR_QUEUE, queue).and_then(|()| set(libc::TCP_QUEUE_SEQ, first))?;
+        }
+        rustix::net::connect(&client, &local)?;
+        let flow = (local, client.local_addr()?);
+        loopback.injector().accept(flow, (1220, None, false, None), &final_ack(flow))?;
+        // This sends a probe, whose response opens the client's window.
+        set(libc::TCP_REPAIR, 0)?;
+        (&client).write_all(b"restored")?;
+
+        let role = Role::Open(socket::unix::inode(listener.as_fd())?);
+        let record = self.sockets()?.into_iter().find(|record| record.role == role).ok_or_else(unknown)?;
+        let [child] = self.accept_queue(&record)?[..] else { return Err(unknown()) };
+        let was_queued = self.socket(child)?.role == Role::Queued;
+        let (server, _) = listener.accept()?;
+        server.set_read_timeout(Some(TIMEOUT))?;
+        server.peek(&mut [0])?;
+        let child = self.socket(child)?;
+        let is_right = was_queued && (child.local, child.remote) == flow && self.unread(&child, 8)? == b"restored";
+        is_right.then_some(()).ok_or_else(unknown)
     }
 
     /// Most kernels export neither base address. But the `struct page` of a top-level page table points to its owner, and
@@ -54,6 +110,25 @@ impl Inspector {
         let page = candidates.find(|page| self.memory.field(*page, at.table_owner).is_ok_and(|owner| owner == mm));
         Ok(page.map(|page| table.wrapping_sub(self.page_content(page))))
     }
+}
+
+/// The IP packet with which the restored client would have completed its handshake.
+fn final_ack((to, from): (SocketAddr, SocketAddr)) -> Vec<u8> {
+    const HEADER_BYTES: u8 = 20;
+    let ip = IpRepr::new(from.ip().into(), to.ip().into(), IpProtocol::Tcp, HEADER_BYTES.into(), 64);
+    let mut packet = vec![0; ip.buffer_len()];
+    ip.emit(&mut packet[..], &ChecksumCapabilities::default());
+    let mut tcp = TcpPacket::new_unchecked(&mut packet[ip.header_len()..]);
+    let [ack, seq] = QUEUES.map(|(_, first)| TcpSeqNumber(first));
+    tcp.set_src_port(from.port());
+    tcp.set_dst_port(to.port());
+    tcp.set_seq_number(seq);
+    tcp.set_ack_number(ack);
+    tcp.set_header_len(HEADER_BYTES);
+    tcp.set_ack(true);
+    tcp.set_window_len(u16::MAX);
+    tcp.fill_checksum(&ip.src_addr(), &ip.dst_addr());
+    packet
 }
 
 #[cfg(test)]
