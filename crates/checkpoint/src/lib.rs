@@ -65,6 +65,7 @@ pub use memory::{Layout, MemoryChunk, MemorySink, RoundStats};
 pub use obstacles::blocker::Blocker;
 pub use obstacles::cause::Cause;
 pub use obstacles::move_obstacle::MoveObstacle;
+pub use preflight::libraries::Library;
 pub use preflight::machine::Machine;
 pub use preflight::mismatch::Mismatch;
 pub use preflight::offer::Offer;

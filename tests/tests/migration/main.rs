@@ -5,6 +5,7 @@ mod checkpoints;
 mod clock;
 mod continuity;
 mod convergence;
+mod deadlines;
 mod downtime_limit;
 mod faults;
 mod migration_control;

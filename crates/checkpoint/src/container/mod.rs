@@ -11,6 +11,7 @@
 //! | module | content |
 //! | --- | --- |
 //! | `root`, `work_directory` | mounts a root, and switches a sandbox to it |
+//! | `inode_range` | the inode numbers of the image's files |
 //! | `files` | the files and mount points that a root needs |
 //! | `system` | `/dev`, `/sys` and `/proc`, restricted as in Docker |
 //! | `processes` | starts processes in the container's namespaces |
@@ -20,6 +21,7 @@
 
 pub(crate) mod files;
 pub(crate) mod hub;
+mod inode_range;
 pub(crate) mod processes;
 pub(crate) mod root;
 pub(crate) mod system;

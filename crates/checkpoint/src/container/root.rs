@@ -8,11 +8,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
+use sys::fs::{anonymous_device, overlay};
 use sys::namespaces::mounts::{self, Attributes};
 use sys::namespaces::{self, Namespaces};
 use sys::{Pid, helper_thread, libc};
 
 use super::hub::{self, pin};
+use super::inode_range::Padding;
 use super::work_directory::WorkDirectory;
 use crate::descriptors::namespace::enter_kinds;
 use crate::namespaces::nested::mountinfo;
@@ -32,6 +34,8 @@ pub struct Layers {
     pub root_device: Option<u64>,
     /// Whether a restore fails if it isn't.
     pub needs_root_device: bool,
+    /// Roots with different values have no inode number of an image's file in common.
+    pub inode_range: u8,
 }
 
 /// A container's root that is mounted, but not attached to a sandbox. Dropping it unmounts it.
@@ -39,9 +43,13 @@ pub struct Layers {
 pub struct ContainerRoot(OwnedFd);
 
 impl Layers {
+    /// The distance between the minor numbers of [`Layers::root_device`]. A root also takes a number for each of its
+    /// file systems, and finds those in the gaps.
+    pub const DEVICE_STEP: u32 = 4;
+
     /// Creates a description from its fields.
     pub fn new(image: Vec<PathBuf>, device: PathBuf, is_read_only: bool) -> Layers {
-        Layers { image, device, is_read_only, root_device: None, needs_root_device: false }
+        Layers { image, device, is_read_only, root_device: None, needs_root_device: false, inode_range: 0 }
     }
 
     /// Mounts the root of a container that doesn't run, visibly only through the returned `O_PATH` descriptor.
@@ -81,6 +89,13 @@ impl Layers {
         Ok(root)
     }
 
+    /// Holds the device numbers of other roots that the mount of this one could take.
+    fn spare_other_roots(&self, device: u64) -> Vec<OwnedFd> {
+        let steps = u32::from(self.inode_range) / (Layers::DEVICE_STEP - 1) + 2;
+        let others = (1..=steps).map(|step| libc::makedev(0, libc::minor(device) + step * Layers::DEVICE_STEP));
+        anonymous_device::hold(others, (steps * Layers::DEVICE_STEP + 1) as usize)
+    }
+
     /// Before Linux 6.15, overlayfs takes only attached directories. So a thread attaches `writable` in a mount
     /// namespace that ends with it.
     fn mount_under(&self, writable: OwnedFd, device: Option<u64>) -> io::Result<(ContainerRoot, WorkDirectory)> {
@@ -89,6 +104,7 @@ impl Layers {
             namespaces::make_mounts_slave()?;
             let lower = self.image.iter().map(File::open).collect::<io::Result<Vec<_>>>()?;
             let (top, place) = lower.last().zip(self.image.last()).ok_or(io::ErrorKind::InvalidInput)?;
+            let padding = Padding::mount(self.inode_range, top.as_fd())?;
             mounts::attach(writable.as_fd(), top.as_fd(), b"")?;
             let (upper, work) = (place.join("upper"), place.join("work"));
             if !work.exists() {
@@ -100,9 +116,12 @@ impl Layers {
                 fs::create_dir(&work)?;
             }
             let (upper, work) = (File::open(upper)?, WorkDirectory::create_in(&work)?);
-            let lower: Vec<_> = lower.iter().map(AsFd::as_fd).collect();
-            let mount = || sys::fs::overlay::mount(&lower, Some([upper.as_fd(), work.own.as_fd()]), place);
-            device.map_or_else(mount, |device| sys::fs::anonymous_device::mount_as(device, place, mount))?;
+            let lower = padding.around(&lower);
+            let mount = || {
+                let _spared = device.map(|device| self.spare_other_roots(device));
+                overlay::mount(&lower, Some([upper.as_fd(), work.own.as_fd()]), place)
+            };
+            device.map_or_else(mount, |device| anonymous_device::mount_as(device, place, mount))?;
             let root = mounts::copy(File::open(place)?.as_fd(), b"", false)?;
             // Containers may create device nodes, and no cgroup restricts their use.
             mounts::add_attributes(root.as_fd(), Attributes::NO_DEVICES)?;
@@ -183,4 +202,30 @@ pub(crate) fn mount_points(init: Pid, place: &Path) -> io::Result<Vec<PathBuf>> 
 
 fn pin_all(places: &[PathBuf]) -> io::Result<Vec<(OwnedFd, &PathBuf)>> {
     places.iter().map(|place| Ok((pin(place)?, place))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn each_range_has_its_own_inode_numbers_and_spares_other_roots() {
+        let directory = tempfile::tempdir().unwrap();
+        let image = Vec::from_iter((0..127).map(|layer| directory.path().join(layer.to_string())));
+        image.iter().for_each(|layer| fs::create_dir(layer).unwrap());
+        fs::write(image[0].join("file"), "").unwrap();
+        let mount = |inode_range, device| {
+            let layers = Layers { inode_range, ..Layers::new(image.clone(), PathBuf::new(), false) };
+            let (root, _) = layers.mount_under(mounts::make("tmpfs", b"tmpfs", b"").unwrap(), device).unwrap();
+            (fs::metadata(format!("/proc/self/fd/{}/file", root.number())).unwrap(), root)
+        };
+        let ranges = Vec::from_iter((0..20).chain([127, 254, 255]));
+        let inodes = HashSet::<u64>::from_iter(ranges.iter().map(|range| mount(*range, None).0.ino()));
+        assert_eq!(inodes.len(), ranges.len());
+
+        let devices = [0, 1].map(|step| libc::makedev(0, 900 + step * Layers::DEVICE_STEP));
+        assert_eq!(devices.map(|device| mount(6, Some(device))).each_ref().map(|(file, _)| file.dev()), devices);
+    }
 }

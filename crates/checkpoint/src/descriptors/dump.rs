@@ -23,7 +23,7 @@ use super::kinds::{self, DumpContext, DumpError, ScanContext, index32, locks};
 use super::scan::{self, ListedTable, Scan, ScannedFd, ScannedFile, is_gone};
 use super::{Job, Process, SyscallInjector};
 use crate::error::{Error, Result};
-use crate::external::{External, ExternalKey};
+use crate::external::External;
 use crate::files::hard_links::LinkFinder;
 use crate::files::held_file::{self, HeldFile, Usage};
 use crate::files::node_paths::NodePaths;
@@ -179,7 +179,7 @@ pub(crate) fn dump_for(
     let scanned =
         incremental.as_mut().map(|incremental| scan_changed(job, external, incremental)).transpose()?.flatten();
     let verifier = incremental.filter(|incremental| incremental.verifies && scanned.is_some());
-    let FrozenScan { scan, flags, queues, mut watches } = match scanned {
+    let FrozenScan { scan, flags, unowned, queues, mut watches } = match scanned {
         Some(scanned) => scanned,
         None => scan_all(job, external, epolls, injector)?,
     };
@@ -218,7 +218,9 @@ pub(crate) fn dump_for(
             },
         };
         let flags = reopen_flags(flags.get(index).copied().unwrap_or_default());
-        let owner = owner(seen, key, flags, job).map_err(|error| failure(seen, error))?;
+        // External sockets are too numerous to fetch each.
+        let is_plain = key.is_some() && flags & libc::O_ASYNC == 0 && unowned.get(index) == Some(&true);
+        let owner = if is_plain { None } else { owner(seen, flags, job).map_err(|error| failure(seen, error))? };
         files.push(OpenFile { flags, kind, owner });
     }
     match kinds::terminals::dump_unopened(&mut dump) {
@@ -287,6 +289,8 @@ struct FrozenScan {
     scan: Scan,
     /// The status flags of each open file.
     flags: Vec<i32>,
+    /// For each file that has an fd, whether it is known to have no owner.
+    unowned: Vec<bool>,
     queues: Queues,
     /// The watches of the epoll instances that have been read already, by file index.
     watches: FxHashMap<usize, Vec<EpollWatch>>,
@@ -372,22 +376,23 @@ fn scan_listed(tables: &[Vec<Process>], statuses: Vec<Vec<FdStatus>>, external: 
     let (listed, observed) = scanned.into_iter().collect::<Result<(Vec<_>, Vec<_>)>>()?;
     let mut scan = scan::group(listed, observed).map_err(unreadable)?;
     let mut of_files = vec![0; scan.files.len()];
+    let mut unowned = vec![false; scan.files.len()];
     for (table, statuses) in scan.tables.iter_mut().zip(statuses) {
         for (entry, status) in table.entries.iter_mut().zip(statuses) {
             entry.flags = Some(if status.close_on_exec { libc::O_CLOEXEC } else { 0 });
             of_files[entry.file] = status.flags;
+            unowned[entry.file] = !status.may_have_owner;
         }
     }
     scan.read_ahead(external);
     let queues = in_flight::follow(&mut scan, &mut of_files, external)
         .map_err(|error| Error::system("reading the queues of the job's sockets", error))?;
-    Ok(FrozenScan { scan, flags: of_files, queues, watches: FxHashMap::default() })
+    Ok(FrozenScan { scan, flags: of_files, unowned, queues, watches: FxHashMap::default() })
 }
 
 /// Reads the recipient of a file's I/O signals (F_GETOWN_EX, F_GETSIG).
-fn owner(seen: &ScannedFile, key: Option<ExternalKey>, flags: i32, job: &Job<'_>) -> io::Result<Option<SignalTarget>> {
-    // External sockets are numerous and in practice have no owner, so check them only if O_ASYNC is set.
-    if flags & libc::O_PATH != 0 || (key.is_some() && flags & libc::O_ASYNC == 0) {
+fn owner(seen: &ScannedFile, flags: i32, job: &Job<'_>) -> io::Result<Option<SignalTarget>> {
+    if flags & libc::O_PATH != 0 {
         return Ok(None);
     }
     let fd = seen.file()?.as_fd();

@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 
 const READING: &str = "reading its descriptors";
 /// Number of fds whose syscalls and `struct stat` buffers fit into one batch.
-const DESCRIBE_BATCH: usize = 700;
+const DESCRIBE_BATCH: usize = 580;
 /// Number of unused fds that a table may contain before it has to be searched.
 const GAPS: usize = 6;
 /// Minimum number of fds that one search batch probes.
@@ -31,6 +31,8 @@ pub(super) struct FdStatus {
     pub socket: Option<u64>,
     /// The open file description, which injected syscalls can't identify.
     pub file: Option<sys::fd_tables::Id>,
+    /// False if F_GETOWN returns 0.
+    pub may_have_owner: bool,
 }
 
 /// Returns the fds of each process, in ascending order. The processes must not share fd tables.
@@ -73,7 +75,7 @@ struct Table {
 
 enum Query {
     /// Queries these fds. Each has the slots of its F_GETFD, F_GETFL and fstat calls, and its stat buffer.
-    Describe(Vec<(RawFd, Slot, Slot, Slot, Address)>),
+    Describe(Vec<(RawFd, Slot, Slot, Slot, Slot, Address)>),
     /// Probes which fds are open, starting with this one.
     Search(RawFd),
 }
@@ -95,10 +97,11 @@ impl Table {
         }
         if self.likely.len() > 0 {
             let describe = |number: RawFd| {
+                let owner = batch.syscall(libc::SYS_fcntl, &[number.into(), libc::F_GETOWN.into()]);
                 let status = batch.reserve(fd::STATUS_BYTES);
                 let own = batch.syscall(libc::SYS_fcntl, &[number.into(), libc::F_GETFD.into()]);
                 let files = batch.syscall(libc::SYS_fcntl, &[number.into(), libc::F_GETFL.into()]);
-                (number, own, files, batch.syscall(libc::SYS_fstat, &[number.into(), status.into()]), status)
+                (number, own, files, owner, batch.syscall(libc::SYS_fstat, &[number.into(), status.into()]), status)
             };
             return Ok(Some(Query::Describe(self.likely.by_ref().take(DESCRIBE_BATCH).map(describe).collect())));
         }
@@ -123,7 +126,7 @@ impl Table {
                 self.likely = Vec::from_iter(open.map(|(number, _)| number)).into_iter();
             }
             Query::Describe(queried) => {
-                for (number, own, files, stat, status) in queried {
+                for (number, own, files, owner, stat, status) in queried {
                     let Ok(own) = results.get(own) else { continue };
                     let flags = i32::try_from(results.get(files)?).map_err(io::Error::other)?;
                     results.get(stat)?;
@@ -137,6 +140,7 @@ impl Table {
                         flags,
                         socket: is_socket.then_some(inode),
                         file: None,
+                        may_have_owner: !matches!(results.get(owner), Ok(0)),
                     });
                 }
             }

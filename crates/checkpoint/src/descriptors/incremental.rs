@@ -192,12 +192,8 @@ impl State {
 
 impl Listing {
     pub fn statuses(&self) -> Vec<Vec<FdStatus>> {
-        let status = |&Descriptor { number, close_on_exec, flags, socket, file, .. }: &Descriptor| FdStatus {
-            number,
-            close_on_exec,
-            flags,
-            socket,
-            file: Some(file),
+        let status = |&Descriptor { number, close_on_exec, flags, socket, file, may_have_owner, .. }: &Descriptor| {
+            FdStatus { number, close_on_exec, flags, socket, file: Some(file), may_have_owner }
         };
         self.tables.iter().map(|table| table.iter().map(status).collect()).collect()
     }
@@ -206,6 +202,7 @@ impl Listing {
 fn is_equal(entry: &Entry, process: u32, now: &Descriptor, external: &dyn External) -> bool {
     (entry.process, entry.number, entry.close_on_exec, entry.flags())
         == (process, now.number, now.close_on_exec, now.flags)
+        && !now.may_have_owner
         && now.socket.and_then(|inode| external.key(FdKind::Socket, inode)) == Some(entry.key)
 }
 

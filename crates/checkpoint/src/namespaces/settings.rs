@@ -4,6 +4,10 @@
 //! Only sysctls that differ from those of a new namespace on the source are migrated, so the target's defaults apply to
 //! the rest. Addresses, routes and rules are dumped completely, and the target applies the differences from a new
 //! job's.
+//!
+//! The target applies the settings of the offer first, because restoring a socket can depend on them. The pause reads
+//! those in [`DIRECTORIES`] again. The hundreds in other directories, such as those of the interfaces, are compared
+//! only after the migration.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,6 +15,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::namespaces::{self, Namespaces};
 use sys::net::netlink::{Entry, Netlink};
@@ -21,54 +26,124 @@ use crate::error::{Error, Result};
 use crate::image::HostNames;
 
 const ROOT: &str = "/proc/sys";
-/// Directories whose files are namespaced sysctls. Their subdirectories aren't included.
+/// The directories of the namespaced sysctls that the pause reads. Their subdirectories aren't included.
 const DIRECTORIES: [&str; 5] = ["net/core", "net/ipv4", "net/ipv6", "net/unix", "fs/mqueue"];
 /// The namespaced sysctls in `kernel/`, whose other files are node-wide.
 const FILES: [&str; 8] = ["msgmax", "msgmnb", "msgmni", "sem", "shmall", "shmmax", "shmmni", "shm_rmid_forced"];
 /// The namespace types that these sysctls belong to.
 const KINDS: i32 = libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
-/// Not migrated: the Fast Open key is a per-node secret, and `ip_forward` resets other sysctls and is set when a job's
-/// network is created. `tcp_ehash_entries` is read-only.
-const EXCLUDED: [&str; 3] = ["tcp_fastopen_key", "ip_forward", "tcp_ehash_entries"];
+/// Not migrated: the Fast Open key is a per-node secret, and an interface's MTU depends on the node. `tcp_ehash_entries`
+/// is read-only. The others are aliases.
+const EXCLUDED: [&str; 6] =
+    ["tcp_fastopen_key", "mtu", "tcp_ehash_entries", "ip_forward", "base_reachable_time", "retrans_time"];
+/// A new job has other values than a new namespace, so these always migrate.
+const PRESET: [&str; 2] = ["net/ipv4/tcp_fastopen", "net/ipv4/ping_group_range"];
+
+/// Sysctls by their path in `/proc/sys`. Their order is that of writing them: `all` and `default` precede the interfaces.
+type Values = BTreeMap<String, Vec<u8>>;
+
+/// The settings in an offer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Offered {
+    sysctls: Vec<(String, ByteBuf)>,
+    network: Vec<Entry>,
+}
+
+impl Offered {
+    /// Applies them to a target's new namespaces.
+    pub fn restore(&self, init: Pid) -> Result<()> {
+        restore(init, None, &self.sysctls)?;
+        restore_network(init, &self.network)
+    }
+}
 
 /// A job's host names, changed sysctls, and addresses, routes and rules.
 pub(crate) type Changes = (HostNames, Vec<(String, ByteBuf)>, Vec<Entry>);
 
 /// A job's sysctl files. They are opened before the freeze, because opening takes several times as long as reading.
 #[derive(Debug, Default)]
-pub(crate) struct Settings(Vec<Setting>);
-
-#[derive(Debug)]
-struct Setting {
-    /// Relative to `/proc/sys`.
-    path: String,
-    file: File,
-    /// Its value in a new namespace on this machine.
-    pristine: Vec<u8>,
+pub(crate) struct Settings {
+    files: Vec<(String, File)>,
+    /// All values at the time of opening.
+    opened: Values,
+    /// Those of them that migrate.
+    changed: Values,
 }
 
 impl Settings {
     /// Opens a job's sysctl files, which takes a few milliseconds.
     pub fn open(init: Pid) -> Result<Settings> {
-        let pristine = helper_thread::run("new namespace", || {
-            namespaces::unshare(Namespaces::NETWORK | Namespaces::IPC)?;
-            read_all()
+        let pristine = pristine().map_err(|error| Error::system("reading the settings of a new namespace", error))?;
+        let open = |path: &String| Ok((path.clone(), File::open(Path::new(ROOT).join(path))?));
+        let opened = visit(init, KINDS, || {
+            let opened = read_all()?;
+            let files = opened.keys().filter(|path| is_read_in_pause(path)).map(open).collect::<io::Result<_>>()?;
+            Ok(Settings { files, changed: differences(&opened, &pristine), opened })
         });
-        let pristine = pristine.map_err(|error| Error::system("reading the settings of a new namespace", error))?;
-        let open = |(path, pristine)| Ok(Setting { file: File::open(Path::new(ROOT).join(&path))?, path, pristine });
-        let opened = visit(init, KINDS, || pristine.into_iter().map(open).collect());
-        opened.map(Settings).map_err(|error| Error::system("opening the job's sysctls", error))
+        opened.map_err(|error| Error::system("opening the job's sysctls", error))
     }
 
     /// Dumps the job's current settings.
     pub fn changes(&self, init: Pid) -> Result<Changes> {
-        let changed = |setting: &Setting| {
-            let value = value(&setting.file).ok().filter(|value| *value != setting.pristine)?;
-            Some((setting.path.clone(), ByteBuf::from(value)))
+        let late = |(path, file): &(String, File)| {
+            value(file).ok().filter(|value| self.opened.get(path) != Some(value)).map(|value| (path.clone(), value))
         };
-        let read = || Ok((names()?, self.0.iter().filter_map(changed).collect(), Netlink::open()?.entries()?));
+        let read = || {
+            let mut all = self.changed.clone();
+            all.extend(self.files.iter().filter_map(late));
+            let all = all.into_iter().map(|(path, value)| (path, value.into()));
+            Ok((names()?, all.collect(), Netlink::open()?.entries()?))
+        };
         visit(init, KINDS, read).map_err(|error| Error::system("reading the job's sysctls", error))
     }
+
+    pub fn offer(&self, init: Pid) -> Result<Offered> {
+        self.changes(init).map(|(_, sysctls, network)| Offered { sysctls, network })
+    }
+
+    /// The names of the sysctls that have changed too late for [`Settings::changes`].
+    pub fn missed(&self, init: Pid) -> Vec<String> {
+        let mut now = visit(init, KINDS, read_all).unwrap_or_default();
+        now.retain(|path, value| !is_read_in_pause(path) && self.opened.get(path).is_some_and(|then| then != value));
+        now.into_keys().map(|path| path.replace('/', ".")).collect()
+    }
+}
+
+/// The names of the sysctls that were changed in a process's own namespaces of these `kinds`. They don't migrate.
+pub(crate) fn changed_in(process: Pid, kinds: i32) -> io::Result<Vec<String>> {
+    let (pristine, mut own) = (pristine()?, visit(process, kinds, read_all)?);
+    let kind = |path: &str| if path.starts_with("net/") { libc::CLONE_NEWNET } else { libc::CLONE_NEWIPC };
+    own.retain(|path, value| kinds & kind(path) != 0 && pristine.get(path).is_some_and(|new| new != value));
+    Ok(own.into_keys().map(|path| path.replace('/', ".")).collect())
+}
+
+/// The values in a new namespace on this machine.
+fn pristine() -> io::Result<Values> {
+    helper_thread::run("new namespace", || {
+        namespaces::unshare(Namespaces::NETWORK | Namespaces::IPC)?;
+        read_all()
+    })
+}
+
+/// The values that a target must set.
+fn differences(own: &Values, pristine: &Values) -> Values {
+    let differs = |path: &String, value: &Vec<u8>| match Vec::from_iter(path.split('/'))[..] {
+        ["net", family, table @ ("conf" | "neigh"), _, name] => {
+            let [all, default, lo] = ["all", "default", "lo"].map(|it| format!("net/{family}/{table}/{it}/{name}"));
+            // A new namespace has no eth0. Writing `all` or `default` may change each interface's value.
+            [path, &default, &lo].into_iter().find_map(|model| pristine.get(model)) != Some(value)
+                || [all, default].iter().any(|path| own.get(path) != pristine.get(path))
+        }
+        _ => pristine.get(path) != Some(value) || PRESET.contains(&path.as_str()),
+    };
+    own.clone().into_iter().filter(|(path, value)| differs(path, value)).collect()
+}
+
+fn is_read_in_pause(path: &str) -> bool {
+    path.rsplit_once('/').is_some_and(|(directory, file)| match directory {
+        "kernel" => FILES.contains(&file),
+        _ => DIRECTORIES.contains(&directory) && !EXCLUDED.contains(&file),
+    })
 }
 
 /// The settings of a target's new namespaces, in which no program runs yet. Most images ask for just these, and the
@@ -76,7 +151,7 @@ impl Settings {
 #[derive(Debug, Default)]
 pub(crate) struct Current {
     host: Option<HostNames>,
-    values: BTreeMap<String, Vec<u8>>,
+    values: Values,
     entries: Vec<Entry>,
 }
 
@@ -135,22 +210,25 @@ pub(crate) fn names() -> io::Result<HostNames> {
 }
 
 /// The settings of the calling thread's namespaces, by path.
-fn read_all() -> io::Result<BTreeMap<String, Vec<u8>>> {
+fn read_all() -> io::Result<Values> {
     let root = Path::new(ROOT);
     let mut paths: Vec<PathBuf> = FILES.iter().map(|file| root.join("kernel").join(file)).collect();
-    for directory in DIRECTORIES {
-        // Not every kernel has IPv6 or message queues.
-        let Ok(entries) = fs::read_dir(root.join(directory)) else { continue };
+    let mut directories = vec![root.join("net"), root.join("fs/mqueue")];
+    while let Some(directory) = directories.pop() {
+        // Not every kernel has message queues.
+        let Ok(entries) = fs::read_dir(directory) else { continue };
         for entry in entries {
             let entry = entry?;
-            if entry.file_type()?.is_file() && !EXCLUDED.iter().any(|left_out| entry.file_name() == *left_out) {
+            if entry.file_type()?.is_dir() {
+                directories.push(entry.path());
+            } else if !EXCLUDED.iter().any(|left_out| entry.file_name() == *left_out) {
                 paths.push(entry.path());
             }
         }
     }
     let read = |path: PathBuf| {
-        // Some sysctls are write-only.
-        let value = value(&File::open(&path).ok()?).ok()?;
+        // Some sysctls are write-only, and counters are read-only.
+        let value = value(&File::options().read(true).write(true).open(&path).ok()?).ok()?;
         Some((path.strip_prefix(root).ok()?.to_str()?.to_owned(), value))
     };
     Ok(paths.into_iter().filter_map(read).collect())
@@ -159,11 +237,7 @@ fn read_all() -> io::Result<BTreeMap<String, Vec<u8>>> {
 /// Sets one of the sysctls that migrate. Any other might be the node's.
 pub(crate) fn set(init: Pid, name: &str, value: &str) -> io::Result<()> {
     let path = name.replace('.', "/");
-    let migrates = path.rsplit_once('/').is_some_and(|(directory, file)| match directory {
-        "kernel" => FILES.contains(&file),
-        _ => DIRECTORIES.contains(&directory) && !EXCLUDED.contains(&file),
-    });
-    if !migrates {
+    if !is_read_in_pause(&path) {
         let own =
             "net.core.*, net.ipv4.*, net.ipv6.*, net.unix.*, fs.mqueue.*, kernel.msg*, kernel.sem and kernel.shm*";
         return Err(io::Error::other(format!("a job has only most of the sysctls {own}; set others on the nodes")));

@@ -14,6 +14,7 @@ use sys::{Pid, fd, libc};
 use crate::descriptors::namespace::visit;
 use crate::error::Result;
 use crate::memory::{TrackedProcess, may_lose_protection};
+use crate::namespaces::settings;
 use crate::obstacles::keys::{self, Key};
 use crate::sandbox::SandboxView;
 
@@ -27,11 +28,15 @@ const START_TIME_USERS: [(&str, &str); 3] = [
 /// The tables of the sockets whose queues can't be read without emptying them.
 const RAW_TABLES: [&str; 5] = ["net/raw", "net/raw6", "net/packet", "net/icmp", "net/icmp6"];
 
+/// The namespaces that have sysctls.
+const WITH_SYSCTLS: [(&str, i32); 2] = [("net", libc::CLONE_NEWNET), ("ipc", libc::CLONE_NEWIPC)];
+
 /// The warnings for a job, one sentence each.
 pub(crate) fn find(inside: &SandboxView, processes: &[TrackedProcess]) -> Result<Vec<String>> {
     let parents: HashSet<u32> = processes.iter().map(|process| process.parent).collect();
     let (mut networks, mut mounts) = (HashSet::new(), HashSet::from([sys::proc::namespace(inside.init, "mnt").ok()]));
     let (mut warnings, mut of_processes) = (Vec::new(), BTreeMap::<String, Vec<u32>>::new());
+    let mut compared = HashSet::from(WITH_SYSCTLS.map(|(name, _)| sys::proc::namespace(inside.init, name).ok()));
     for &TrackedProcess { process, pid, .. } in processes {
         let mut warn = |text: String| of_processes.entry(text).or_default().push(process);
         let maps = if parents.contains(&process) { read(pid, "maps") } else { String::new() };
@@ -52,6 +57,11 @@ pub(crate) fn find(inside: &SandboxView, processes: &[TrackedProcess]) -> Result
         }
         if mounts.insert(sys::proc::namespace(pid, "mnt").ok()) && namespace_names(pid) > namespace_names(inside.init) {
             warn("the names that it has given to namespaces (`ip netns`) are lost".to_owned());
+        }
+        for (_, kind) in WITH_SYSCTLS.iter().filter(|(name, _)| compared.insert(sys::proc::namespace(pid, name).ok())) {
+            for name in settings::changed_in(pid, *kind).unwrap_or_default() {
+                warn(format!("{name} returns to its default in the namespace that it has created"));
+            }
         }
         if networks.insert(sys::proc::namespace(pid, "net").ok()) {
             warnings.extend(of_network(pid));

@@ -33,6 +33,10 @@ pub struct FileDetails {
     /// The security labels that the job's programs have given to its threads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) labels: Option<RequiredLabels>,
+    /// See [`crate::Offer::libraries`].
+    pub(crate) libraries: super::libraries::Loaded,
+    /// The settings of the job's namespaces. They are here because [`crate::Offer`] can't get another field.
+    pub(crate) settings: crate::namespaces::settings::Offered,
 }
 
 /// The total size of files in read-only shared mappings that a checkpoint stores. This is meant for system caches, not

@@ -6,12 +6,14 @@
 //! | [`offer`] | the message that describes the job to the target |
 //! | `requirements` | derives the files that the offer requires from the files that the job uses |
 //! | `file_details` | optional fields of the offer that describe files |
+//! | `libraries` | the numbers by which the job knows its libraries |
 //! | [`machine`] | CPU and kernel properties that must be compatible |
 //! | `admission` | the target's checks of an offer |
 //! | `mismatch` | reasons for which the target rejects an offer |
 
 pub(crate) mod admission;
 pub(crate) mod file_details;
+pub(crate) mod libraries;
 pub mod machine;
 pub(crate) mod mismatch;
 pub mod offer;

@@ -5,6 +5,7 @@ use serde_bytes::ByteBuf;
 use sys::process::XstateComponent;
 
 pub use crate::preflight::file_details::FileDetails;
+use crate::preflight::libraries::Library;
 use crate::preflight::machine::Machine;
 
 /// Clock readings inside the job's time namespace, in nanoseconds.
@@ -118,6 +119,11 @@ impl Offer {
         let private = self.files.iter().filter(|file| file.can_travel).map(|file| file.path.clone());
         let shared = self.file_details.recorded_shared().into_iter();
         private.chain(shared.map(|file| String::from_utf8_lossy(&file.path).into_owned())).collect()
+    }
+
+    /// The libraries that the job has loaded, on the source or before.
+    pub fn libraries(&self) -> impl Iterator<Item = &Library> {
+        self.file_details.libraries.iter().map(|(library, _)| library)
     }
 
     /// Marks this as the offer of a checkpoint whose job stopped at this time, in nanoseconds since the epoch.

@@ -280,7 +280,7 @@ pub(crate) fn stuck(inside: &SandboxView, thread: u32) -> Error {
 /// Groups stopped threads by process.
 fn collect(inside: &SandboxView, listed: &[Listed], stopped: Vec<Stopped>) -> Result<Vec<Frozen>> {
     let mut by_thread: FxHashMap<Pid, Stopped> = stopped.into_iter().map(|thread| (thread.thread(), thread)).collect();
-    let now_ns = inside.clocks().monotonic_ns;
+    let now = inside.clocks();
     // The number of seccomp filters that every thread inherits from init, read at most once.
     let mut known = None;
     let mut filters = || match known {
@@ -299,7 +299,7 @@ fn collect(inside: &SandboxView, listed: &[Listed], stopped: Vec<Stopped>) -> Re
                 inside
                     .timeouts
                     .note(number, &mut thread)
-                    .and_then(|()| inside.calls.note(number, &mut thread, now_ns, &mut filters))
+                    .and_then(|()| inside.calls.note(number, &mut thread, now, &mut filters))
                     .map_err(|error| Error::process(process, "reading registers", error))?;
                 threads.insert(number, thread);
             }

@@ -40,7 +40,7 @@ fn continue_call(inside: &SandboxView, stopped: &mut Stopped) -> io::Result<()> 
     let thread = inside.pids.inside(stopped.thread())?;
     let filters = || Ok(inside.proc.status(Task::Process(INIT))?.seccomp_filters as usize);
     inside.timeouts.note(thread, stopped)?;
-    inside.calls.note(thread, stopped, inside.clocks().monotonic_ns, filters)?;
+    inside.calls.note(thread, stopped, inside.clocks(), filters)?;
     if stopped.registers()?.call().is_none() {
         return Ok(());
     }

@@ -33,6 +33,7 @@ use crate::descriptors::namespace::enter_namespace;
 use crate::error::{Error, Result};
 use crate::init::protocol::{Begin, Notice, Reply, Request, Root, Setup, Watch, receive, send};
 use crate::obstacles::mounts::InitialMounts;
+use crate::preflight::libraries;
 pub use crate::preflight::offer::ClockOffsets;
 use crate::preflight::offer::Clocks;
 use crate::process::state::restarted_timeouts::RestartedTimeouts;
@@ -123,6 +124,7 @@ pub(crate) struct SandboxView {
     pub calls: InterruptedCalls,
     /// The deadlines of the calls whose timeouts a pause restarts.
     pub timeouts: RestartedTimeouts,
+    pub libraries: libraries::Inherited,
     pub tracers: Tracers,
     /// The threads that a freeze skips.
     pub watched: Watched,
@@ -254,6 +256,7 @@ impl Sandbox {
                     owner,
                     calls: InterruptedCalls::default(),
                     timeouts: RestartedTimeouts::default(),
+                    libraries: libraries::Inherited::default(),
                     tracers: Tracers::default(),
                     watched: Watched::default(),
                     clock_offsets: spec.clock_offsets.unwrap_or_default(),

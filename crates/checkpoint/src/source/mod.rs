@@ -260,7 +260,14 @@ impl Source {
     pub fn late_warnings(&self) -> Vec<String> {
         let lost = "a call of mlock, mseal, pkey_mprotect or MADV_DONTDUMP during pre-copy was lost; restart the job if it \
                     needs that protection";
-        self.tracker.with_missed_protection().map(|process| format!("process {process}: {lost}")).collect()
+        let sysctls = self.settings.missed(self.inside.init).into_iter();
+        let sysctls =
+            sysctls.map(|name| format!("a change of {name} during pre-copy was lost; set it again with `migd exec`"));
+        self.tracker
+            .with_missed_protection()
+            .map(|process| format!("process {process}: {lost}"))
+            .chain(sysctls)
+            .collect()
     }
 
     /// Probes for [`landlock`] rules if the job may have added any since the last probe.
@@ -277,6 +284,11 @@ impl Source {
             self.landlock_calls = calls;
         }
         Ok(confined)
+    }
+
+    /// The job's clocks now.
+    pub fn clocks(&self) -> Clocks {
+        self.inside.clocks()
     }
 
     /// Builds the job's requirements on a target.
@@ -299,6 +311,8 @@ impl Source {
             offer.image_version = offer.image_version.max(VERSION_SEVENTH);
         }
         let labels = Labels::read(&self.inside.proc, processes.iter().map(|next| next.process))?;
+        offer.file_details.libraries = self.inside.libraries.current(processes.iter().map(|next| next.pid));
+        offer.file_details.settings = self.settings.offer(self.inside.init)?;
         offer.file_details.labels = labels.required();
         if offer.file_details.labels.is_some() {
             offer.image_version = offer.image_version.max(VERSION_EXTENDED);

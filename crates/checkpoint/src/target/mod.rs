@@ -129,6 +129,8 @@ impl Target {
         if !inside.processes()?.is_empty() {
             return Err(Error::Refused("the sandbox isn't empty".into()));
         }
+        inside.libraries.set(offer.file_details.libraries.clone());
+        offer.file_details.settings.restore(inside.init)?;
         let mut filler = Filler::in_namespace_of(inside.init);
         let tmpfs = tmpfs::restore::TargetTmpfs::new(inside.init, &offer.tmpfs)?;
         tmpfs.roots()?.into_iter().for_each(|(device, root)| filler.know_memory_system(device, root));

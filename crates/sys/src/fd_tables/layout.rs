@@ -18,6 +18,8 @@ pub(super) struct Layout {
     pub file_operations: u64,
     pub file_flags: u64,
     pub file_inode: u64,
+    /// A pointer that is null unless the file has had an owner.
+    pub file_owner: u64,
     pub file_private: u64,
     pub inode_number: u64,
     pub epoll_tree: u64,
@@ -46,6 +48,8 @@ impl Layout {
             file_operations: offset("file", "f_op")?,
             file_flags: offset("file", "f_flags")?,
             file_inode: offset("file", "f_inode")?,
+            // Since Linux 6.12, the structure is allocated on demand.
+            file_owner: btf.field("file.f_owner.pid").or_else(|_| btf.field("file.f_owner"))?.offset() as u64,
             file_private: offset("file", "private_data")?,
             inode_number: offset("inode", "i_ino")?,
             epoll_tree: offset("eventpoll", "rbr")?,

@@ -48,6 +48,8 @@ pub struct Descriptor {
     pub socket: Option<u64>,
     /// Whether it is an epoll instance.
     pub is_epoll: bool,
+    /// False if F_GETOWN would return 0.
+    pub may_have_owner: bool,
 }
 
 /// An entry of an epoll instance's interest list.
@@ -179,18 +181,19 @@ impl Reader {
         let files = probe.members(numbers.iter().map(|number| files.wrapping_add(8 * number)), [0])?;
         // A call in progress reserves its fd before it has a file.
         let installed = numbers.iter().zip(files.as_flattened()).filter(|(_, file)| **file != 0);
-        let offsets = [layout.file_operations, layout.file_flags, layout.file_inode];
+        let offsets = [layout.file_operations, layout.file_flags, layout.file_owner, layout.file_inode];
         let members = probe.members(installed.clone().map(|(_, file)| *file), offsets)?;
         let sockets = members.iter().filter(|[operations, ..]| *operations == self.socket_operations);
         let mut inodes = probe.members(sockets.map(|[.., inode]| *inode), [layout.inode_number])?.into_iter().flatten();
         let mut all = Vec::with_capacity(members.len());
-        all.extend(installed.zip(members).map(|((&number, &file), [operations, flags, _])| Descriptor {
+        all.extend(installed.zip(members).map(|((&number, &file), [operations, flags, owner, _])| Descriptor {
             number: number as RawFd,
             close_on_exec: has(&close_on_exec, number),
             flags: flags as i32,
             file: Id(file),
             socket: if operations == self.socket_operations { inodes.next() } else { None },
             is_epoll: operations == self.epoll_operations,
+            may_have_owner: owner != 0,
         }));
         Ok(all)
     }

@@ -41,6 +41,21 @@ pub fn mount_as(device: u64, target: &Path, mount: impl Fn() -> io::Result<()>) 
     mount()
 }
 
+/// Keeps the next mount from taking any of these ascending numbers, as far as they are among the `reach` lowest free
+/// ones. Dropping the result frees them.
+#[must_use]
+pub fn hold(devices: impl IntoIterator<Item = u64>, reach: usize) -> Vec<OwnedFd> {
+    let mut fillers = (0..reach).map_while(|_| mounts::make_superblock("ramfs", b"none", b"").ok());
+    let mut lower = Vec::new();
+    let take = |device| {
+        while !exists(device) {
+            lower.push(fillers.next()?);
+        }
+        lower.pop()
+    };
+    devices.into_iter().filter(|device| !exists(*device)).filter_map(take).collect()
+}
+
 /// Whether a file system has this `st_dev`. The numbers of Btrfs subvolumes and of overlays' layers aren't found.
 #[must_use]
 pub fn is_taken(device: u64) -> bool {

@@ -18,6 +18,7 @@ use crate::image::{Credentials, Rseq, Scheduling, ThreadFsContext, ThreadImage};
 use crate::namespaces::unshared::ThreadNamespaces;
 use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
+use crate::preflight::offer::Clocks;
 use crate::process::deadline::Deadline;
 use crate::process::freeze::Frozen;
 use crate::process::state::seccomp::Filters;
@@ -39,7 +40,7 @@ pub(crate) struct ThreadDump<'a> {
     region: Option<Region>,
     filters: &'a mut Filters,
     deadline: Deadline,
-    now_ns: i64,
+    now: Clocks,
     cpus: Vec<u32>,
 }
 
@@ -51,7 +52,7 @@ impl<'a> ThreadDump<'a> {
         deadline: Deadline,
     ) -> ThreadDump<'a> {
         let cpus = sys::process::affinity(sys::process::CALLER).unwrap_or_default();
-        ThreadDump { inside, process, region, filters, deadline, now_ns: inside.clocks().monotonic_ns, cpus }
+        ThreadDump { inside, process, region, filters, deadline, now: inside.clocks(), cpus }
     }
 
     /// Dumps the threads of a frozen process. `leader` holds the results of the main thread's query, which has already
@@ -101,7 +102,7 @@ impl<'a> ThreadDump<'a> {
         if let Some(cause) = info.obstacle.clone() {
             return Err(Error::Blocked(vec![Blocker::process(self.process, cause)]));
         }
-        thread(self.inside, number, stopped, queried, (info, self.filters), (self.now_ns, &self.cpus)).map_err(failed)
+        thread(self.inside, number, stopped, queried, (info, self.filters), (self.now, &self.cpus)).map_err(failed)
     }
 }
 
@@ -209,7 +210,7 @@ fn thread(
     stopped: &mut Stopped,
     queried: Queried,
     (info, filters): (ThreadInfo, &mut Filters),
-    (now_ns, own_cpus): (i64, &[u32]),
+    (now, own_cpus): (Clocks, &[u32]),
 ) -> io::Result<ThreadImage> {
     let Queried { alternate_stack, clear_child_tid, parent_death_signal, timer_slack_ns, secure_bits, name, settings } =
         queried;
@@ -220,7 +221,7 @@ fn thread(
         name: ByteBuf::from(name),
         registers: registers.0.to_vec(),
         xstate: ByteBuf::from(stopped.xstate()?),
-        interrupted: inside.calls.interrupted(number, &registers, now_ns),
+        interrupted: inside.calls.interrupted(number, &registers, now),
         blocked: stopped.signal_mask()?,
         pending: stopped.pending_signals(false)?.iter().map(|info| ByteBuf::from(info.to_vec())).collect(),
         alternate_stack,

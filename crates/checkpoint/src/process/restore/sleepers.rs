@@ -17,6 +17,7 @@ use super::thread::{Loader, set_registrations};
 use crate::error::{Error, Result};
 use crate::image::{EarlyThreadImages, ProcessState, Rseq, ThreadImage, TreeImage};
 use crate::memory::{Backing, Layout, MemoryChunk, ProcessLayout, Protection, Span};
+use crate::preflight::offer::Clocks;
 use crate::process::stubs::{Stub, Stubs};
 
 /// Threads with a larger rseq area are restored in the pause.
@@ -24,7 +25,7 @@ const RSEQ_MAX_BYTES: u32 = 256;
 
 /// By PID and TID, each early image with the job's CLOCK_MONOTONIC to which its timeout is relative.
 #[derive(Debug, Default)]
-pub(crate) struct EarlyImages(FxHashMap<(u32, u32), (ThreadImage, i64)>);
+pub(crate) struct EarlyImages(FxHashMap<(u32, u32), (ThreadImage, Clocks)>);
 
 impl EarlyImages {
     /// Keeps these images, and restores the threads that exist already.
@@ -41,7 +42,7 @@ impl EarlyImages {
             let loader = Loader { inside: &inside, frozen_at: clocks, components, local_xstate: OnceCell::new() };
             restore(stubs.get(process)?, &threads, layout, &loader)?;
         }
-        self.0.extend(threads.into_iter().map(|image| ((process, image.thread), (image, clocks.monotonic_ns))));
+        self.0.extend(threads.into_iter().map(|image| ((process, image.thread), (image, clocks))));
         Ok(())
     }
 
@@ -63,11 +64,8 @@ impl EarlyImages {
             live.threads.reserve(numbers.len());
             for &number in numbers {
                 let missing = || Error::Image(format!("thread {number} was never copied"));
-                let (mut thread, dumped_at_ns) = self.0.remove(&(process, number)).ok_or_else(missing)?;
-                let passed_ns = u64::try_from(image.clocks.monotonic_ns.saturating_sub(dumped_at_ns)).unwrap_or(0);
-                if let Some(left_ns) = thread.interrupted.as_mut().and_then(|call| call.left_ns.as_mut()) {
-                    *left_ns = left_ns.saturating_sub(passed_ns);
-                }
+                let (mut thread, dumped_at) = self.0.remove(&(process, number)).ok_or_else(missing)?;
+                thread.interrupted = thread.interrupted.map(|call| call.advanced(dumped_at, image.clocks));
                 live.threads.push(thread);
             }
         }

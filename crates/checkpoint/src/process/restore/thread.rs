@@ -86,8 +86,7 @@ impl Loader<'_> {
         let mut registers = Registers(registers);
         match &image.interrupted {
             Some(call) => {
-                let now_ns = self.inside.clocks().monotonic_ns;
-                let times = (now_ns, u64::try_from(now_ns - self.frozen_at.monotonic_ns).unwrap_or_default());
+                let times = (self.frozen_at, self.inside.clocks());
                 let continued =
                     self.inside.calls.continue_call(stopped, region, image.thread, call, &mut registers, times);
                 continued.map_err(failed("restarting a system call"))?;

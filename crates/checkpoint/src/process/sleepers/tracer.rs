@@ -156,7 +156,7 @@ impl Tracer {
         let clocks = self.inside.clocks();
         let current = |Sleeper { image, .. }: &Sleeper| ThreadImage {
             interrupted: registers(image)
-                .and_then(|registers| self.inside.calls.interrupted(image.thread, &registers, clocks.monotonic_ns)),
+                .and_then(|registers| self.inside.calls.interrupted(image.thread, &registers, clocks)),
             // A thread whose settings differ from the main thread's counts as changed.
             settings: None,
             ..ThreadImage::clone(image)
@@ -279,7 +279,9 @@ fn stop_sleeping(inside: &SandboxView, process: u32, numbers: &[u32]) -> Vec<(u3
         interruption::hide(inside, &mut thread);
         let registers = thread.registers().ok()?;
         let (call, arguments) = match registers.result() {
-            restart::BLOCK => inside.calls.interrupted(number, &registers, 0).map(|it| (it.number, it.arguments))?,
+            restart::BLOCK => {
+                inside.calls.interrupted(number, &registers, inside.clocks()).map(|it| (it.number, it.arguments))?
+            }
             restart::SYSTEM => (registers.call()?, registers.call_arguments()),
             _ => return None,
         };

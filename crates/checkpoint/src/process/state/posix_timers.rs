@@ -89,10 +89,12 @@ pub(crate) fn arm<'a>(
             libc::CLOCK_MONOTONIC => (libc::TIMER_ABSTIME, next(then.monotonic_ns)),
             libc::CLOCK_BOOTTIME | libc::CLOCK_BOOTTIME_ALARM => (libc::TIMER_ABSTIME, next(then.boottime_ns)),
             libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_ALARM | libc::CLOCK_TAI => {
-                let passed = now.monotonic_ns.saturating_sub(then.monotonic_ns);
+                // Linux doesn't show whether the timer was set to a time or to a duration. Neither may end early.
+                let elapsed = now.monotonic_ns.saturating_sub(then.monotonic_ns);
+                let passed = elapsed.min(now.realtime_ns.saturating_sub(then.realtime_ns));
                 if timer.expired == 0 && passed < left {
                     // A relative timeout is unaffected by changes to the system clock.
-                    (0, left - passed)
+                    (0, left.saturating_sub(passed))
                 } else {
                     let leap = sys::process::clock_ns(timer.clock).saturating_sub(now.realtime_ns);
                     (libc::TIMER_ABSTIME, next(now.realtime_ns.saturating_add(leap).saturating_sub(passed)))

@@ -21,6 +21,7 @@ use sys::memory::vm::{self, Remote};
 use sys::ptrace::{Register, Registers, Stopped, restart};
 
 use crate::image::InterruptedCall;
+use crate::preflight::offer::Clocks;
 
 const SECOND_NS: u64 = 1_000_000_000;
 
@@ -32,7 +33,7 @@ pub(crate) struct InterruptedCalls(Arc<Mutex<HashMap<u32, RecordedCall>>>);
 struct RecordedCall {
     number: i64,
     arguments: [u64; 6],
-    /// On the job's CLOCK_MONOTONIC.
+    /// On the [call's clock](reading).
     deadline_ns: Option<i64>,
     /// The instruction and stack pointers, which identify the call.
     place: (u64, u64),
@@ -60,13 +61,13 @@ impl InterruptedCalls {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the call that a thread was just stopped in. `now_ns` is the job's CLOCK_MONOTONIC. `filters` is called,
+    /// Records the call that a thread was just stopped in. `now` has the job's clocks. `filters` is called,
     /// only if needed, for the number of seccomp filters inherited from the sandbox.
     pub fn note(
         &self,
         thread: u32,
         stopped: &mut Stopped,
-        now_ns: i64,
+        now: Clocks,
         filters: impl FnOnce() -> io::Result<usize>,
     ) -> io::Result<()> {
         let mut registers = stopped.registers()?;
@@ -88,7 +89,8 @@ impl InterruptedCalls {
         }
         if registers.result() == restart::NO_HANDLER
             && let Some((index, is_pointer)) = registers.call().and_then(repeated_timeout)
-            && let Some((call, registers)) = shorten(stopped, registers, index, is_pointer, known.get(&thread), now_ns)
+            && let Some((call, registers)) =
+                shorten(stopped, registers, index, is_pointer, known.get(&thread), now.monotonic_ns)
         {
             known.insert(thread, call);
             let mask = stopped.signal_mask()?;
@@ -107,6 +109,7 @@ impl InterruptedCalls {
             }
             Some(number) => {
                 let arguments = registers.call_arguments();
+                let now_ns = reading(number, &arguments, now);
                 let left = time_left(stopped, number, &arguments, now_ns);
                 let deadline_ns = left.map(|left| now_ns.saturating_add(i64::try_from(left).unwrap_or(i64::MAX)));
                 known.insert(thread, RecordedCall { number, arguments, deadline_ns, place, substituted: None });
@@ -128,18 +131,19 @@ impl InterruptedCalls {
     }
 
     /// The recorded call of a stopped thread, if the kernel would continue it with restart_syscall(2).
-    pub fn interrupted(&self, thread: u32, registers: &Registers, now_ns: i64) -> Option<InterruptedCall> {
+    pub fn interrupted(&self, thread: u32, registers: &Registers, now: Clocks) -> Option<InterruptedCall> {
         if registers.result() != restart::BLOCK {
             return None;
         }
         let known = self.known();
         let RecordedCall { number, arguments, deadline_ns, .. } = *known.get(&thread)?;
+        let now_ns = reading(number, &arguments, now);
         let left_ns = deadline_ns.map(|deadline| u64::try_from(deadline.saturating_sub(now_ns)).unwrap_or_default());
         Some(InterruptedCall { number, arguments, left_ns })
     }
 
     /// Recreates the thread's restart block by entering and interrupting the call with the remaining time, and updates
-    /// `registers` accordingly. `passed_ns` is the time since the dump.
+    /// `registers` accordingly. `then` has the job's clocks at the dump.
     pub fn continue_call(
         &self,
         stopped: &mut Stopped,
@@ -147,12 +151,12 @@ impl InterruptedCalls {
         thread: u32,
         call: &InterruptedCall,
         registers: &mut Registers,
-        (now_ns, passed_ns): (i64, u64),
+        (then, now): (Clocks, Clocks),
     ) -> io::Result<()> {
-        let InterruptedCall { number, mut arguments, left_ns } = *call;
-        let left_ns = left_ns.map(|left| left.saturating_sub(passed_ns).max(1));
+        let InterruptedCall { number, mut arguments, left_ns } = call.advanced(then, now);
+        let (left_ns, now_ns) = (left_ns.map(|left| left.max(1)), reading(number, &arguments, now));
         let time = left_ns.map(|left| {
-            let begin = end_clock(number, &arguments).map(read_clock(now_ns)).unwrap_or_default();
+            let begin = end_clock(number, &arguments).map_or(0, |_| now_ns);
             let time = left.saturating_add(u64::try_from(begin).unwrap_or_default());
             [time / SECOND_NS, time % SECOND_NS].map(u64::to_ne_bytes).concat()
         });
@@ -187,6 +191,15 @@ impl InterruptedCalls {
             result => finish_with(registers, result),
         }
         Ok(())
+    }
+}
+
+impl InterruptedCall {
+    /// The call as of `now`, if it was dumped at `then`. Another node's wall clock can be behind.
+    pub(crate) fn advanced(self, then: Clocks, now: Clocks) -> InterruptedCall {
+        let [then_ns, now_ns] = [then, now].map(|clocks| reading(self.number, &self.arguments, clocks));
+        let left_ns = self.left_ns.map(|left| left.saturating_add_signed(then_ns.saturating_sub(now_ns)));
+        InterruptedCall { left_ns, ..self }
     }
 }
 
@@ -280,9 +293,10 @@ fn end_clock(number: i64, arguments: &[u64; 6]) -> Option<libc::clockid_t> {
     }
 }
 
-/// Reads clocks as the job sees them. Of those needed here, only CLOCK_MONOTONIC differs from the node's.
-fn read_clock(monotonic_ns: i64) -> impl Fn(libc::clockid_t) -> i64 {
-    move |clock| if clock == libc::CLOCK_MONOTONIC { monotonic_ns } else { sys::process::clock_ns(clock) }
+/// The time on the clock that a call's timeout follows. A wall-clock deadline never passes through the monotonic clock,
+/// because the two advance differently in a migration.
+fn reading(number: i64, arguments: &[u64; 6], clocks: Clocks) -> i64 {
+    if end_clock(number, arguments) == Some(libc::CLOCK_REALTIME) { clocks.realtime_ns } else { clocks.monotonic_ns }
 }
 
 /// Reads a `struct timespec` from the thread's memory, in nanoseconds.
@@ -303,7 +317,7 @@ pub(super) fn time_left(stopped: &Stopped, number: i64, arguments: &[u64; 6], no
         libc::SYS_nanosleep => duration(arguments[1]).or_else(|| duration(arguments[0])),
         libc::SYS_clock_nanosleep => duration(arguments[3]).or_else(|| duration(arguments[2])),
         libc::SYS_futex => {
-            let begin = end_clock(number, arguments).map(read_clock(now_ns)).unwrap_or_default();
+            let begin = end_clock(number, arguments).map_or(0, |_| now_ns);
             duration(arguments[3]).map(|end| end.saturating_sub(u64::try_from(begin).unwrap_or_default()))
         }
         // The argument is an int; a negative value means no timeout.
@@ -312,5 +326,21 @@ pub(super) fn time_left(stopped: &Stopped, number: i64, arguments: &[u64; 6], no
             u64::try_from(milliseconds).ok().map(|milliseconds| milliseconds * 1_000_000)
         }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deadline_follows_its_own_clock() {
+        let later = Clocks { monotonic_ns: 70, boottime_ns: 70, realtime_ns: -5 };
+        let left = [0, libc::FUTEX_CLOCK_REALTIME].map(|clock| {
+            let arguments = [0, (libc::FUTEX_WAIT_BITSET | clock) as u64, 0, 0, 0, 0];
+            let call = InterruptedCall { number: libc::SYS_futex, arguments, left_ns: Some(100) };
+            call.advanced(Clocks::default(), later).left_ns
+        });
+        assert_eq!(left, [Some(30), Some(105)]);
     }
 }

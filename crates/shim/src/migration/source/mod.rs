@@ -92,6 +92,10 @@ struct Driver {
     peer: Peer,
     /// The error with which sending the hello failed.
     hello_error: Option<io::Error>,
+    /// The target's hello, until the state machine has it.
+    greeting: Option<Arrival>,
+    /// The job's clocks at its arrival. The target adds all the time since it has sent it.
+    clocks: checkpoint::preflight::offer::Clocks,
     progress: UnboundedSender<MigrationEvent>,
     stats: Stats,
     /// The logs of the job and of its added containers.
@@ -164,6 +168,8 @@ impl Driver {
             Ok(tree) => tree,
             Err(error) => return fail(job, ErrorKind::Internal, error_chain(&error)),
         };
+        let greeting = hello_sent.is_ok().then(|| peer.next());
+        let clocks = tree.clocks();
         let files = Files::new(plan, &job.shared.file, &mut tree);
         let blockers = match tree.blockers(&job.externals()) {
             Ok(blockers) => blockers,
@@ -191,6 +197,8 @@ impl Driver {
             machine,
             peer,
             hello_error: hello_sent.err(),
+            greeting,
+            clocks,
             progress,
             stats: Stats::new(),
             outputs,
@@ -222,7 +230,7 @@ impl Driver {
             if self.outcome.is_some() {
                 break;
             }
-            let Some(arrival) = self.next_arrival() else {
+            let Some(arrival) = self.greeting.take().or_else(|| self.next_arrival()) else {
                 actions = self.handle_failure(self.overdue());
                 continue;
             };
@@ -405,7 +413,7 @@ impl Driver {
         }
         let Some(tree) = &mut self.tree else { return gone() };
         let offer = match files::offer(&self.job, tree) {
-            Ok(offer) => offer,
+            Ok(offer) => checkpoint::Offer { clocks: self.clocks, ..offer },
             Err(error) => return blocked(&error),
         };
         self.precopy.shape = Shape::of(&self.job, &offer);
