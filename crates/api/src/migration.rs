@@ -431,6 +431,8 @@ pub struct Survey {
     pub has_exec: bool,
     /// The state of its processes that a migration changes, one sentence each.
     pub process_warnings: Vec<String>,
+    /// The obstacles that apply only if the migration switches its TCP engine.
+    pub switch_obstacles: Vec<Obstacle>,
 }
 
 /// The daemons' plan for making a job's files available on the target.

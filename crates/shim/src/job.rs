@@ -130,7 +130,8 @@ impl JobEnvironment {
         };
         let storage = mounts::read(shared)?;
         let mounts = mounts::list(&storage, None)?;
-        let sandbox = Engine::create_sandbox(engine, |filter| match setup::layers(&storage, None) {
+        let layers = setup::layers(shared, &storage, None)?;
+        let sandbox = Engine::create_sandbox(engine, |filter| match layers {
             Some(layers) => Sandbox::create_container(spec(filter), &mounts, layers),
             None if storage.storage.has_images() => Sandbox::create_hub(spec(filter), &mounts),
             None => Sandbox::create_with_name_server(spec(filter), &mounts, super::services::name_server()),

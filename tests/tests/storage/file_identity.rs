@@ -120,3 +120,35 @@ fn a_failed_conversion_leaves_the_job_with_its_directory() {
     assert_eq!(migd(&fixture, "exec app cksum /srv/data/large", 0), before);
     assert_says(&migd(&fixture, "volume convert app /srv/data", 1), &["managed volume data already"]);
 }
+
+#[test]
+fn a_file_in_a_table_of_locks_is_refused_and_another_gets_a_warning() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "app", &["-v", "/srv/data", "--tmpfs", "/srv/memory"]);
+    job.run("document, table = open('/srv/data/document', 'w'), open('/srv/memory/table', 'wb', 0)");
+    job.run("table.write(b'header'); fcntl.lockf(table, fcntl.LOCK_EX, 1, 4)");
+    assert_says(&migd(&fixture, "move app B", 0), &["the open file /srv/data/document gets another"]);
+    job.run("import struct; own = os.fstat(document.fileno()); table.write(struct.pack('QQ', own.st_dev, own.st_ino))");
+    assert_says(&migd(&fixture, "move app A", REFUSED), &["the locked file /srv/data/document", "volume convert"]);
+    job.run("document.close()");
+    migd(&fixture, "move app A", 0);
+}
+
+/// The disks of a lab have different device numbers, so only a node to which the job returns can have such a file.
+#[test]
+fn a_library_with_the_numbers_of_a_loaded_one_is_refused() {
+    let fixture = Fixture::new();
+    for node in ["A", "B"] {
+        fixture.sh(node, "mkdir -p /srv/lib/sub; cp /usr/lib/x86_64-linux-gnu/libbz2.so.1 /srv/lib/loaded.so");
+    }
+    let mut job = Python::start(&fixture, "A", "app", &[]);
+    job.run("loaded = ctypes.CDLL('/srv/lib/loaded.so')");
+    for node in ["B", "A", "B"] {
+        migd(&fixture, &format!("move app {node}"), 0);
+    }
+    fixture.sh("A", "cd /srv/lib; mv loaded.so sub/other.so; cp sub/other.so loaded.so");
+    let cause = ["/srv/lib/sub/other.so on node A", "knows /srv/lib/loaded.so"];
+    assert_says(&migd(&fixture, "move app A --dry-run", REFUSED), &cause);
+    assert_says(&migd(&fixture, "move app A --ignore-file-identity", 0), &cause);
+    assert_eq!(job.run("ctypes.CDLL('/srv/lib/sub/other.so')._handle == loaded._handle"), "True");
+}

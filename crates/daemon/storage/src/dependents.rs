@@ -3,6 +3,7 @@
 //! A lock alone is no sign of that, since most databases lock their files and never compare them. All functions block.
 
 use std::cell::LazyCell;
+use std::collections::HashSet;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -13,6 +14,7 @@ use sys::fs::leases::WriteLeases;
 use volumes::{FileKind, Status, Time, User};
 
 use crate::job_root::{JobRoot, Pinned};
+use crate::lock_tables::LockTables;
 use crate::paths;
 
 const SQLITE_MAGIC: [u8; 16] = *b"SQLite format 3\0";
@@ -31,17 +33,32 @@ pub enum Sign {
     LockFile,
     /// It has the inode number of the image's file, which differs on each node.
     ImageFile,
+    /// The job has its numbers in one of its [`LockTables`].
+    Recorded,
+    /// The job writes to it, and shows no other sign.
+    Written,
     /// A reader that follows a log takes another inode for a new log. No data is at risk.
     Log,
 }
 
 impl Sign {
+    /// What the job may do after a change, if that is only worth a warning.
+    pub fn minor_risk(self) -> Option<&'static str> {
+        match self {
+            Sign::Log => Some("read it again from its start"),
+            Sign::Written => Some("take it for another file, if it compares these numbers"),
+            _ => None,
+        }
+    }
+
     pub fn describe(self) -> &'static str {
         match self {
             Sign::Sqlite => "the SQLite database",
             Sign::MailIndex => "the mail index",
             Sign::LockFile => "the lock file",
             Sign::ImageFile => "the image's file",
+            Sign::Recorded => "the locked file",
+            Sign::Written => "the open file",
             Sign::Log => "the log",
         }
     }
@@ -65,11 +82,17 @@ pub struct Found {
 }
 
 /// Examines files that a job holds. Listing the leases takes milliseconds, so it is left out if the job `is_paused`.
-pub fn find(root: &JobRoot, mounts: &[Mount<Source>], files: &[HeldFile], is_paused: bool) -> Found {
+pub fn find(
+    root: &JobRoot,
+    mounts: &[Mount<Source>],
+    files: &[HeldFile],
+    tables: &mut LockTables,
+    is_paused: bool,
+) -> Found {
     let targets = LazyCell::new(|| Vec::from_iter(mounts.iter().map(|mount| root.resolve(Path::new(&mount.target)))));
     let leases = LazyCell::new(|| if is_paused { WriteLeases::default() } else { WriteLeases::read() });
     let open = |it: &Pinned| if leases.contains(it.status.device, it.status.inode) { None } else { it.open() };
-    let mut found = Found::default();
+    let (mut found, mut others) = (Found::default(), Vec::new());
     for file in files.iter().filter(|file| file.usage >= Usage::Read) {
         let within =
             targets.iter().enumerate().filter_map(|(at, it)| Some((Some(at), file.path.strip_prefix(it).ok()?)));
@@ -90,25 +113,44 @@ pub fn find(root: &JobRoot, mounts: &[Mount<Source>], files: &[HeldFile], is_pau
         let Status { device, inode, born, size, .. } = pinned.status;
         // overlayfs puts the number of a lower file system into the high bits.
         let is_from_image = mount.is_some_and(Mount::is_root) && inode > u64::from(u32::MAX);
-        let Some(sign) = sign(root, file, size, is_from_image, || open(&pinned)) else {
-            found.undecided.extend((size == 0 && file.usage == Usage::Write).then(|| file.clone()));
-            continue;
-        };
         let mut identity = FileIdentity::new(index, inner);
+        let sign = sign(root, file, size, is_from_image, || open(&pinned));
         match sign {
-            Sign::Sqlite | Sign::MailIndex | Sign::Log => {
-                (identity.device, identity.inode) = (Some(device), Some(inode))
-            }
-            Sign::LockFile => identity.born_ms = born.map(Time::unix_ms),
-            Sign::ImageFile => identity.inode = Some(inode),
+            Some(Sign::LockFile) => identity.born_ms = born.map(Time::unix_ms),
+            Some(Sign::ImageFile) => identity.inode = Some(inode),
+            _ => (identity.device, identity.inode) = (Some(device), Some(inode)),
         }
-        found.dependents.push(Dependent { file: file.clone(), sign, identity, is_from_image });
+        let dependent = Dependent { file: file.clone(), sign: sign.unwrap_or(Sign::Written), identity, is_from_image };
+        if sign.is_some() {
+            found.dependents.push(dependent);
+            continue;
+        }
+        match file.usage {
+            Usage::Write if size == 0 => found.undecided.push(file.clone()),
+            Usage::Write if !is_paused => open(&pinned).iter().for_each(|opened| tables.examine(&file.path, opened)),
+            _ => {}
+        }
+        others.push((dependent, device, inode));
+    }
+    let (mut is_recorded, mut warned) = (tables.search(root), HashSet::new());
+    for (other, device, inode) in others {
+        if is_recorded(device, inode) {
+            found.dependents.push(Dependent { sign: Sign::Recorded, ..other });
+        } else if !is_paused && is_data(&other.file) && warned.insert((other.identity.mount, device)) {
+            // One file stands for its file system, because each check can take a round trip.
+            found.dependents.push(other);
+        }
     }
     found
 }
 
+/// Whether the job writes to a file that is neither a log nor a PID file.
+fn is_data(HeldFile { path, usage, .. }: &HeldFile) -> bool {
+    matches!(usage, Usage::Write | Usage::Append) && !paths::is_named_log(path) && !paths::is_runtime_file(path)
+}
+
 /// The dependents in a running job's tmpfs mounts, whose files its shim doesn't list.
-pub fn find_in_memory(root: &JobRoot, mounts: &[Mount<Source>]) -> Vec<Dependent> {
+pub fn find_in_memory(root: &JobRoot, mounts: &[Mount<Source>], tables: &mut LockTables) -> Vec<Dependent> {
     let targets = mounts.iter().filter(|mount| mount.source == Source::Tmpfs).map(|mount| mount.target.as_str());
     let mut directories =
         Vec::from_iter(targets.chain(["/dev/shm"]).map(|target| (root.resolve(Path::new(target)), true)));
@@ -124,7 +166,9 @@ pub fn find_in_memory(root: &JobRoot, mounts: &[Mount<Source>]) -> Vec<Dependent
             }
         }
     }
-    let mut found = find(root, &[], &files, false).dependents;
+    let mut found = find(root, &[], &files, tables, false).dependents;
+    // Programs know shared memory by its name.
+    found.retain(|it| it.sign != Sign::Written);
     found
         .retain(|it| root.pin(&it.file.path).is_some_and(|it| User::of((it.status.device, it.status.inode)).is_some()));
     found
@@ -152,7 +196,7 @@ pub fn in_volume(mount: &Mount<Source>, identity: &FileIdentity) -> PathBuf {
 
 fn sign(
     root: &JobRoot,
-    HeldFile { path, usage, .. }: &HeldFile,
+    file @ HeldFile { path, usage, .. }: &HeldFile,
     size: u64,
     is_from_image: bool,
     open: impl Fn() -> Option<fs::File>,
@@ -178,9 +222,6 @@ fn sign(
         // Another connection of the process may write.
         Usage::Read if !is_from_image && is_sqlite() => Some(Sign::Sqlite),
         Usage::Read => paths::is_named_log(path).then_some(Sign::Log),
-        Usage::Write | Usage::Append if is_from_image => {
-            (!paths::is_named_log(path) && !paths::is_runtime_file(path)).then_some(Sign::ImageFile)
-        }
-        _ => None,
+        _ => (is_from_image && is_data(file)).then_some(Sign::ImageFile),
     }
 }

@@ -16,8 +16,6 @@ const LOOP_DEVICES: Range<u32> = 4096..32768;
 /// The lowest minor number of an overlay. Mounting one takes time in proportion to its number.
 const OVERLAY_FIRST: u32 = 1024;
 const OVERLAYS: u32 = 512;
-/// An overlay also takes the next numbers, for its layers.
-const OVERLAY_STEP: u32 = 4;
 
 /// Chooses a loop device that no other volume has, if possible with an overlay number that no layer has. The search
 /// begins at a `random` place, which separates concurrent choices, and clusters on one machine.
@@ -47,5 +45,5 @@ fn loop_number(volume: &VolumeRecord) -> Option<u32> {
 }
 
 fn overlay(loop_number: u32) -> u64 {
-    rustix::fs::makedev(0, OVERLAY_FIRST + loop_number % OVERLAYS * OVERLAY_STEP)
+    rustix::fs::makedev(0, OVERLAY_FIRST + loop_number % OVERLAYS * checkpoint::Layers::DEVICE_STEP)
 }

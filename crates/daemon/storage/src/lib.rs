@@ -21,7 +21,7 @@
 //! | [`health`] | full disks, and full or failed volumes |
 //! | [`failed_disks`] | disks that reject all writes |
 //! | [`plan`] | decides for each volume and file of a migration: shared, equal, copied, created, or an obstacle |
-//! | [`dependents`], [`job_root`] | the files whose identity a job depends on, found through its root |
+//! | [`dependents`], [`lock_tables`], [`job_root`] | the files whose identity a job depends on, found through its root |
 //! | [`paths`] | classifies files by path: temporary, log, or in a system directory |
 //! | [`send`], [`receive`] | the two sides of a file transfer, over a [`connection`]; [`transfers`] lists those in progress |
 //! | [`source_check`] | proves that a transfer copies the tree that the job has mounted |
@@ -58,6 +58,7 @@ pub mod health;
 mod inventory;
 pub mod job_root;
 pub mod leaving;
+mod lock_tables;
 pub mod mounts;
 mod own_copy;
 pub mod paths;

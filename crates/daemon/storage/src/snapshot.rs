@@ -13,6 +13,7 @@ use volumes::{FileKind, Location, Root, Selection, Status, Storage, StorageError
 
 use crate::dependents::{self, Sign};
 use crate::job_root::JobRoot;
+use crate::lock_tables::LockTables;
 use crate::{binds, copies, devices, paths};
 
 /// How long the processes of a checkpointed job may take to release its device numbers.
@@ -45,9 +46,12 @@ pub fn take(
     snapshot.bound_files = root.as_ref().map(|root| bound_files(root, &storage, &files)).unwrap_or_default();
     if let Some(root) = root.filter(|_| !storage.ignore_file_identity) {
         // A checkpoint's pause is long anyway, so the leases are listed.
-        let found = dependents::find(&root, &storage.mounts, &files, false).dependents.into_iter();
-        snapshot.identities =
-            found.filter(|it| ![Sign::Log, Sign::ImageFile].contains(&it.sign)).map(|it| it.identity).collect();
+        let found =
+            dependents::find(&root, &storage.mounts, &files, &mut LockTables::default(), false).dependents.into_iter();
+        snapshot.identities = found
+            .filter(|it| it.sign.minor_risk().is_none() && it.sign != Sign::ImageFile)
+            .map(|it| it.identity)
+            .collect();
     }
     files.retain(|file| {
         !storage.mounts.iter().any(|it| it.source != Source::Tmpfs && file.path.starts_with(&it.target))

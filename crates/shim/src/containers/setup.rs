@@ -30,7 +30,15 @@ const INIT_PROGRAMS: [&str; 6] = [
 ];
 
 /// The parts of the root of the added container with this name, or of the first one; `None` if there is no such container.
-pub fn layers(storage: &StorageFile, name: Option<&str>) -> Option<Layers> {
+pub fn layers(shared: &Shared, storage: &StorageFile, name: Option<&str>) -> anyhow::Result<Option<Layers>> {
+    let Some(mut layers) = find_layers(storage, name) else { return Ok(None) };
+    if let Some(image) = storage.storage.image_of(name) {
+        layers.inode_range = shared.containers.lock().inode_ranges.assign(&image.id, &layers.image)?;
+    }
+    Ok(Some(layers))
+}
+
+fn find_layers(storage: &StorageFile, name: Option<&str>) -> Option<Layers> {
     let root = storage.mounts.iter().find(|mount| mount.place() == (name, "/"))?;
     let NodeSource::Ext4(device) = &root.source else { return None };
     let (image, root_device) = match name {
@@ -52,7 +60,7 @@ pub fn add(
     (job, storage): (&JobDefinition, &StorageFile),
     name: &str,
 ) -> anyhow::Result<()> {
-    let described = job.of_container(Some(name)).zip(layers(storage, Some(name)));
+    let described = job.of_container(Some(name)).zip(layers(shared, storage, Some(name))?);
     let (own, layers) = described.with_context(|| format!("the job has no container {name}"))?;
     let isolation = &own.request.isolation;
     let can_limit = shared.group.get().is_some() || isolation.limits == api::Limits::default();
@@ -108,7 +116,7 @@ pub fn mount_root(
     (job, storage): (&JobDefinition, &StorageFile),
     name: Option<&str>,
 ) -> anyhow::Result<Option<ContainerRoot>> {
-    let Some((own, layers)) = job.of_container(name).zip(layers(storage, name)) else { return Ok(None) };
+    let Some((own, layers)) = job.of_container(name).zip(layers(shared, storage, name)?) else { return Ok(None) };
     let (file, directory) = (&shared.file, Path::new(&own.request.cwd));
     let hostname = job.hostname().unwrap_or(&file.spec.name);
     let mut files = StartFiles::new(hostname, &file.addresses(), &services::name_server(), directory);

@@ -16,6 +16,7 @@ use lifecycle::containers::{Group, Member, Phase};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use super::inode_ranges::InodeRanges;
 use crate::health::Suspension;
 
 /// See the module documentation.
@@ -37,6 +38,7 @@ pub struct Table {
     events: BTreeMap<Member, watch::Sender<Option<ShimEvent>>>,
     /// Keeps the health check from judging a first container that doesn't run.
     pub health_pause: Option<Suspension>,
+    pub inode_ranges: InodeRanges,
     /// An instant, and the group's time then.
     clock: (Instant, u64),
 }
@@ -50,6 +52,8 @@ pub struct ContainersOffer {
     /// Their names, each with its main process. The logs are numbered in this order, from 1.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub added: Vec<(String, Option<u32>)>,
+    #[serde(default)]
+    pub inode_ranges: InodeRanges,
 }
 
 /// The saved state of a job that has had several containers.
@@ -73,6 +77,7 @@ impl Default for Containers {
             oom_kills,
             events,
             health_pause,
+            inode_ranges: InodeRanges::default(),
             clock,
         }))
     }
@@ -131,7 +136,10 @@ impl Containers {
             (name, main)
         };
         let added = names.into_iter().map(with_main).collect();
-        Extended { spec, containers: ContainersOffer { has_hub: sandbox.has_hub(), added } }
+        Extended {
+            spec,
+            containers: ContainersOffer { has_hub: sandbox.has_hub(), added, inode_ranges: table.inode_ranges.clone() },
+        }
     }
 
     /// The image of a paused job; `None` if it has only had one container.

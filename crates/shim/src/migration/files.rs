@@ -42,6 +42,8 @@ pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
     survey.process_warnings.extend(job.plane.observations().lost_options.iter().map(ToString::to_string));
     survey.obstacles =
         tree.blockers(&job.externals())?.iter().map(obstacles::of_blocker).chain(job.plane.obstacle()).collect();
+    survey.obstacles.extend(job.shared.containers.lock().inode_ranges.obstacle(&job.shared.file.spec.name));
+    survey.switch_obstacles.extend(job.plane.switch_obstacle());
     survey.files = convert(tree.held_files()?);
     settle_all_but_libraries(&mut tree, &survey.files);
     match offer(job, &mut tree) {

@@ -202,14 +202,17 @@ impl<'a> Greeting<'a> {
         let sockets: SocketsOffer = unpack("the offer of the sockets", &offer.net)?;
         let origin = Origin::new(sockets, &claim.source, &file.node.name, relay, back.map(|back| back.plane))?;
         let mut process = checkpoint::Offer::from_bytes(&offer.process).map_err(undecodable("the offer"))?;
-        // The source read the clocks after our hello. Adding all the time since then may put them ahead by one round
-        // trip, but ensures that they never go backwards.
+        // The source read the clocks when our hello arrived. Adding all the time since it left puts them ahead by its
+        // latency, but ensures that they never go backwards.
         let elapsed_ns = i64::try_from(hello_sent.elapsed().as_nanos())?;
         process.clocks.monotonic_ns = process.clocks.monotonic_ns.saturating_add(elapsed_ns);
         process.clocks.boottime_ns = process.clocks.boottime_ns.saturating_add(elapsed_ns);
         let clocks = ClockOffsets::continuing(process.clocks);
-        let mut environment = JobEnvironment::create(shared, Some(clocks), shared.tcp_engine()?)?;
         let containers: ContainersOffer = serde_json::from_slice(&offer.spec).unwrap_or_default();
+        let storage = crate::mounts::read(shared)?.storage;
+        shared.containers.lock().inode_ranges =
+            containers.inode_ranges.arriving(&storage, claim.source == api::IN_FILE);
+        let mut environment = JobEnvironment::create(shared, Some(clocks), shared.tcp_engine()?)?;
         environment.expect_containers(shared, &containers)?;
         for (name, _) in containers.added {
             let path = shared.paths.output_of(Some(&name));

@@ -234,3 +234,24 @@ fn the_root_keeps_its_device_number_once_the_source_has_released_it() {
     migd(&fixture, "restore", &[&file, "--node", "B"]);
     assert_eq!(exec(&fixture, job, "stat -c '%d %i' /tmp/a.db"), before);
 }
+
+#[test]
+fn no_file_of_the_image_gets_the_inode_number_of_another() {
+    let fixture = Setup::default().nodes(3).used_clones().up();
+    let image = image::build(&fixture, "app", "mkdir many; touch $(seq -f many/%g 500)", json!({}));
+    migd(&fixture, &format!("run -d --name box --image {image} sleep 1000"), &[]);
+    let list = || exec(&fixture, "box", "stat -c '%i %n' /many/*");
+    let (first, file) = (list(), fixture.path("box.checkpoint"));
+    let mut lists = vec![first.clone()];
+    for node in ["B", "C", "A"] {
+        migd(&fixture, "move box", &[node]);
+        lists.push(list());
+    }
+    migd(&fixture, "checkpoint box -o", &[&file]);
+    migd(&fixture, "restore --node B", &[&file]);
+    assert!(lists[3] == first && lists[1] == list(), "a node gives the files their former numbers");
+    let mut names = std::collections::HashMap::new();
+    for (inode, name) in lists.iter().flat_map(|list| list.lines()).filter_map(|line| line.split_once(' ')) {
+        assert_eq!(*names.entry(inode).or_insert(name), name, "inode {inode}");
+    }
+}

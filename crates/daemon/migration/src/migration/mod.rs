@@ -12,6 +12,7 @@
 //! | [`forward`] | passes a migration request to the node that runs the job |
 //! | [`channels`] | opens additional connections between the shims |
 //! | [`relay`] | connects a job to the sockets on its home node |
+//! | `libraries` | the target's files that the job would take for its loaded libraries |
 //! | `tcp_engine` | the job's TCP engine on the target |
 //! | [`ownership`] | commits or fences a change of owner in the store |
 //! | [`checkpoints`], [`checkpoint_link`], [`waiting_clients`] | migration to and from a file |
@@ -33,6 +34,7 @@ pub(crate) mod forward;
 pub mod idle;
 pub(crate) mod legacy_files;
 pub(crate) mod legacy_obstacles;
+mod libraries;
 pub(crate) mod limits;
 pub mod link_probe;
 pub mod ownership;

@@ -31,7 +31,7 @@ use daemon_storage::{attach, connection, paths};
 use volumes::Time;
 
 use super::context::MigrationContext;
-use super::{legacy_files, legacy_obstacles, limits, relay, tcp_engine};
+use super::{legacy_files, legacy_obstacles, libraries, limits, relay, tcp_engine};
 
 /// How long a migration waits for a job to finish reading a directory.
 const HALF_READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,6 +61,8 @@ pub(crate) struct Checked {
     pub departure: Option<Departure>,
     /// How long the cluster store takes to respond to the target.
     pub store_latency: Option<Duration>,
+    /// See [`check_copy`].
+    pub after_copy: Option<request::Admit>,
 }
 
 /// Looks up the target of a migration from this node.
@@ -168,12 +170,21 @@ pub(crate) async fn check(
             .obstacles
             .push(Obstacle::new("restarting", "the job has exited and waits to be restarted").remedy(remedy));
         let record = locate::record(&node.store, job.id()).await?;
-        return Ok(Checked { report, record, storage, shim: Shim::Current, departure: None, store_latency: None });
+        return Ok(Checked {
+            report,
+            record,
+            storage,
+            shim: Shim::Current,
+            departure: None,
+            store_latency: None,
+            after_copy: None,
+        });
     }
     let (record, surveyed) = tokio::join!(locate::record(&node.store, job.id()), survey(job, &storage, &target.name));
     let (record, (survey, shim)) = (record?, surveyed?);
     let mut report = report(&participants.job, &participants.source, &participants.target, &survey);
     report.obstacles.extend(invalid.or_else(|| failover_obstacle(job, &record, &storage, options, &participants)));
+    tcp_engine::check_switch(job, options, &survey, &mut report);
     let constraints = job.constraints();
     if constraints.pin {
         report.obstacles.push(participants.obstacle(Reason::Constraint(Violation::Pinned)));
@@ -181,7 +192,7 @@ pub(crate) async fn check(
     if !survey.applies_limits {
         report.obstacles.extend(limits::refuse_for_old_shim(&node.limits(options)));
     }
-    let mut checked = Checked { report, record, storage, shim, departure: None, store_latency: None };
+    let mut checked = Checked { report, record, storage, shim, departure: None, store_latency: None, after_copy: None };
     if constraints.pin || awaits_pages(&checked.report.obstacles) {
         return Ok(checked);
     }
@@ -250,6 +261,9 @@ pub(crate) async fn check(
         state: None,
         trail: Default::default(),
     };
+    let ignores_identity = options.ignore_file_identity || checked.storage.ignore_file_identity;
+    checked.after_copy = (!ignores_identity && libraries::are_copied(&survey.offer, &checked.storage))
+        .then(|| request::Admit(Box::new(offer.clone()), survey.offer.clone().into()));
     let request = request::Admit(Box::new(offer), survey.offer.into());
     let admission =
         async { node.peers.request_within(target.peer, request, LAUNCH_TIMEOUT).await.map_err(unreachable) };
@@ -268,7 +282,7 @@ pub(crate) async fn check(
             started: Time::from_unix_ms(job.file.spec.created_ms),
             participants: participants.clone(),
             root: JobRoot::of(job).await?,
-            ignores_identity: options.ignore_file_identity || checked.storage.ignore_file_identity,
+            ignores_identity,
         };
         let departure =
             match Departure::connect(&node.storage, target, arriving, subject, checked.storage.clone()).await? {
@@ -289,6 +303,9 @@ pub(crate) async fn check(
         node.placement.note_avoided(&participants.job, &target.name, &other);
     }
     checked.report.obstacles.extend(obstacles);
+    if ignores_identity {
+        libraries::accept_risk(&mut checked.report);
+    }
     if let Some(max_bytes) = socket_memory_max.filter(|max| survey.socket_memory_bytes > *max) {
         let reason = Reason::SocketMemory { bytes: survey.socket_memory_bytes, max_bytes };
         checked.report.obstacles.push(participants.obstacle(reason));
@@ -313,6 +330,20 @@ pub(crate) async fn check(
         .obstacles
         .extend(mismatches.into_iter().map(|mismatch| participants.obstacle(Reason::Mismatch(mismatch))));
     Ok(checked)
+}
+
+/// Repeats the target's search for [`libraries`], now that it has the job's volumes.
+///
+/// # Errors
+/// If the target doesn't respond.
+pub(crate) async fn check_copy(
+    node: &MigrationContext,
+    target: &NodeAddress,
+    request: request::Admit,
+) -> Result<Vec<Obstacle>, ApiError> {
+    let mut obstacles = node.peers.request_within(target.peer, request, LAUNCH_TIMEOUT).await?.obstacles;
+    obstacles.retain(|obstacle| obstacle.code == libraries::CODE);
+    Ok(obstacles)
 }
 
 /// Adds the files that the job has opened since its plan was made. Waits for it to finish reading a directory.

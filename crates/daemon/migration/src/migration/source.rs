@@ -249,7 +249,7 @@ impl Migration<'_> {
         retries: &mut Retries,
     ) -> Result<MigrationOutcome, ApiError> {
         let _for_shim = self.node.peers.connect_ahead(self.target.peer);
-        let Checked { report, record, storage, shim, departure, store_latency } = tokio::select! {
+        let Checked { report, record, storage, shim, departure, store_latency, after_copy } = tokio::select! {
             checked = preflight::check(self.node, self.job, &self.target, options) => checked?,
             obstacle = self.allowance.exhausted() => return Ok(MigrationOutcome::aborted("check", vec![obstacle])),
         };
@@ -281,11 +281,14 @@ impl Migration<'_> {
             tokio::time::sleep(STOP_TIMEOUT).await;
             obstacle
         };
-        let obstacles = tokio::select! {
+        let mut obstacles = tokio::select! {
             obstacles = self.copy_files(&mut departure, &offer.storage) => obstacles?,
             // Dropping the transfer closes its connection, after which the target rolls back.
             obstacle = is_stuck => return Ok(MigrationOutcome::aborted("files", vec![obstacle])),
         };
+        if let Some(request) = after_copy.filter(|_| obstacles.is_empty()) {
+            obstacles = preflight::check_copy(self.node, &self.target, request).await?;
+        }
         if !obstacles.is_empty() {
             departure.abort().await;
             return Ok(self.refused_files(obstacles));

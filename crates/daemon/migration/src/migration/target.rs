@@ -52,14 +52,16 @@ pub async fn admit(node: &Arc<MigrationContext>, offer: &MoveOffer, needs: Vec<u
         Some(Reason::Constraint(Violation::AvoidedBy(other))) => Some(other.clone()),
         _ => None,
     };
-    let mismatches = tokio::task::spawn_blocking(move || match needs.as_slice() {
+    let (storage, job, target) = (offer.storage.clone(), offer.spec.name.clone(), node.name.clone());
+    let found = tokio::task::spawn_blocking(move || match needs.as_slice() {
         // Shims of earlier releases send no requirements.
-        [] => Ok(Vec::new()),
-        needs => checkpoint::Offer::from_bytes(needs).map(|needs| needs.mismatches()),
+        [] => Ok((Vec::new(), None)),
+        needs => checkpoint::Offer::from_bytes(needs)
+            .map(|needs| (needs.mismatches(), super::libraries::obstacle(&needs, &storage, &job, &target))),
     });
-    let mismatches = mismatches.await.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
+    let (mismatches, library) = found.await.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
     Ok(Admission {
-        obstacles: refusal.into_iter().map(|reason| obstacle(node, offer, reason)).collect(),
+        obstacles: refusal.into_iter().map(|reason| obstacle(node, offer, reason)).chain(library).collect(),
         mismatches,
         avoided_by,
         store_latency,

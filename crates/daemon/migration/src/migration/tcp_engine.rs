@@ -3,7 +3,7 @@
 //! Both engines write and read the same image, so a switch changes only the definition that the target is offered. The
 //! source's definition stays as it is, and so an abort has nothing to undo.
 
-use api::{JobDefinition, MigrationOptions, Obstacle, SocketPlacement, TcpEngine};
+use api::{JobDefinition, MigrationCheck, MigrationOptions, Obstacle, SocketPlacement, Survey, TcpEngine};
 use cluster_addr::JobRecord;
 use daemon_node::node::registry::LocalJob;
 use daemon_node::obstacles::{NO_KERNEL_TCP, Participants, Reason};
@@ -14,6 +14,18 @@ pub fn on_target(job: &LocalJob, options: &MigrationOptions) -> Option<JobDefini
     let mut definition = job.definition()?;
     definition.tcp = options.tcp.or(definition.tcp);
     Some(definition)
+}
+
+/// Adds the obstacles and the warning that only a switch of engines has.
+pub fn check_switch(job: &LocalJob, options: &MigrationOptions, survey: &Survey, report: &mut MigrationCheck) {
+    let Some(engine) = options.tcp.filter(|engine| *engine != job.tcp_engine()) else { return };
+    let remedy = format!("keep its engine: migd move {} {}", report.job, report.to);
+    report.obstacles.extend(survey.switch_obstacles.iter().map(|it| it.clone().remedy(remedy.clone())));
+    report.notes.extend((engine == TcpEngine::User).then(|| {
+        "with --tcp user, a send that names the peer's address fails with EISCONN; a program that does so, such as \
+         Apache Traffic Server, needs --tcp kernel"
+            .to_owned()
+    }));
 }
 
 /// The obstacle that the job's engine on either node causes. The target checks its own kernel.

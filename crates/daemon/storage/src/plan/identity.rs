@@ -11,7 +11,7 @@ use volumes::Time;
 use volumes::transfer::Transfer;
 
 use super::{Planner, Result, Stage};
-use crate::dependents::{self, BIRTH, DEVICE, Dependent, Found, INODE, Sign};
+use crate::dependents::{self, BIRTH, DEVICE, Dependent, Found, INODE};
 use crate::{devices, paths};
 
 impl Planner {
@@ -22,17 +22,17 @@ impl Planner {
         if !self.reasons.is_empty() || stage == Stage::Paused && self.job.ignores_identity {
             return Ok(());
         }
-        let Found { mut dependents, undecided } =
-            dependents::find(root, &self.storage.mounts, files, stage == Stage::Paused);
-        if stage == Stage::Running {
-            for dependent in dependents::find_in_memory(root, &self.storage.mounts) {
-                let part = if dependent.identity.device.is_some() { DEVICE } else { BIRTH };
-                self.note_loss(&dependent, part, IdentityLoss::Unmanaged(None));
-            }
+        let (mounts, tables) = (&self.storage.mounts, &mut self.lock_tables);
+        // This comes first, because a table in memory may list the other files.
+        let in_memory = (stage == Stage::Running).then(|| dependents::find_in_memory(root, mounts, tables));
+        let Found { mut dependents, undecided } = dependents::find(root, mounts, files, tables, stage == Stage::Paused);
+        for dependent in in_memory.unwrap_or_default() {
+            let part = if dependent.identity.device.is_some() { DEVICE } else { BIRTH };
+            self.note_loss(&dependent, part, IdentityLoss::Unmanaged(None));
         }
         let written = files.iter().filter(|file| file.usage == Usage::Write && self.plan.covers(&file.path));
         self.settled.extend(written.cloned());
-        let at_risk = dependents.iter().filter(|it| it.sign != Sign::Log).map(|it| it.file.clone());
+        let at_risk = dependents.iter().filter(|it| it.sign.minor_risk().is_none()).map(|it| it.file.clone());
         self.rechecked.extend(at_risk.chain(undecided));
         dependents.sort_by_key(|dependent| dependent.identity.mount);
         for group in dependents.chunk_by(|one, other| one.identity.mount == other.identity.mount) {
@@ -145,8 +145,7 @@ impl Planner {
     /// Records one obstacle for each cause, or one warning for each kind of file.
     fn note_loss(&mut self, Dependent { file, sign, .. }: &Dependent, part: &'static str, loss: IdentityLoss) {
         let (file, target) = (format!("{} {}", sign.describe(), file.path.display()), &self.job.participants.target);
-        if *sign == Sign::Log || self.job.ignores_identity {
-            let risk = if *sign == Sign::Log { "read it again from its start" } else { "fail or lose data" };
+        if let Some(risk) = sign.minor_risk().or(self.job.ignores_identity.then_some("fail or lose data")) {
             if !self.notes.iter().any(|note| note.starts_with(sign.describe())) {
                 self.notes.push(format!("{file} gets another {part} on node {target}, so the job may {risk}"));
             }

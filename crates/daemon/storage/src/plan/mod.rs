@@ -33,6 +33,7 @@ use volumes::{Location, Lock, Selection, Status, Storage, StorageError, Time};
 use crate::binds::copies::Temporary;
 use crate::copies;
 use crate::job_root::JobRoot;
+use crate::lock_tables::LockTables;
 use crate::source_check::MountedVolumes;
 use crate::standby::link::{Claim, StandbyLink};
 
@@ -92,6 +93,7 @@ pub struct Planner {
     settled: BTreeSet<HeldFile>,
     /// The files whose identity is checked again in the pause.
     rechecked: BTreeSet<HeldFile>,
+    lock_tables: LockTables,
     /// The directories in /run that the target gets with all their entries.
     followed: Vec<PathBuf>,
     /// Warnings for the user.
@@ -139,6 +141,7 @@ impl Planner {
             plan,
             settled: BTreeSet::new(),
             rechecked: BTreeSet::new(),
+            lock_tables: LockTables::default(),
             followed: Vec::new(),
             notes: Vec::new(),
             sent: [0; 2],
