@@ -3,7 +3,9 @@
 mod choice;
 mod exact_bytes;
 mod features;
+mod random_programs;
 mod states;
+mod unusual_sockets;
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -153,6 +153,8 @@ table! {
         apache: "apache";
         mariadb: "mariadb";
         celery: "celery";
+        samba: "samba";
+        trafficserver: "trafficserver";
     }
 }
 

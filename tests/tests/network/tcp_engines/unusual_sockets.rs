@@ -1,0 +1,139 @@
+//! Unusual sockets and settings either migrate with their behavior, or are refused by the dry run.
+
+use tests::Fixture;
+use tests::python::{Python, assert_says};
+use tests::wait::wait_until;
+
+use super::{KERNEL, USER, migd, refused};
+
+const HELPERS: &str = "import contextlib, select, signal, struct, threading
+def pair(host='127.0.0.1', **options):
+    with socket.create_server((host, 80), **options) as listener:
+        return socket.create_connection((host, 80), 10), listener.accept()[0]
+def fill(sock):
+    sock.settimeout(0.5)
+    with contextlib.suppress(TimeoutError): sock.sendall(bytes(50 << 20))
+def sysctl(name, value):
+    with open('/proc/sys/net/' + name, 'w') as file: file.write(value)";
+
+#[test]
+fn each_is_kept_or_refused() {
+    tests::cases!(&Fixture::new(); shared_ports, added_addresses, closed_connections, owner, sysctls, refusals, send_options, addressed_send);
+}
+
+fn start(fixture: &Fixture, engine: &str) -> Python {
+    let mut job = Python::start(fixture, "A", "job", &["--tcp", engine]);
+    job.run(HELPERS);
+    job
+}
+
+fn assert_refused(fixture: &Fixture, engine: &str, cause: &str) {
+    assert_says(&refused(fixture, &format!("move job B --dry-run --tcp {engine}"), 3), &[cause]);
+}
+
+fn shared_ports(fixture: &Fixture) {
+    let mut job = start(fixture, KERNEL);
+    job.run("sysctl('ipv4/ip_local_port_range', '40000 40039'); held = []");
+    job.run(
+        "def use_all(port):
+    listener = socket.create_server(('127.0.0.1', port))
+    held.extend((socket.create_connection(('127.0.0.1', port)), listener.accept()[0]) for _ in range(40))
+    held[-1][0].send(b'unread')",
+    );
+    job.run("use_all(81); use_all(82)");
+    for (node, port) in [("B", 83), ("A", 84)] {
+        migd(fixture, &format!("move job {node}"));
+        job.run(&format!("use_all({port}); assert all(a.getsockname() == b.getpeername() for a, b in held)"));
+    }
+}
+
+fn added_addresses(fixture: &Fixture) {
+    let mut job = start(fixture, KERNEL);
+    job.run("os.system('ip addr add 10.77.9.9/32 dev lo'); a, b = pair('10.77.9.9')");
+    job.run("sysctl('ipv4/ip_nonlocal_bind', '1'); absent = socket.create_server(('10.77.9.8', 81))");
+    assert_refused(fixture, USER, "10.77.9.");
+    for node in ["B", "A"] {
+        migd(fixture, &format!("move job {node}"));
+        assert_eq!(job.run("a.send(b'x'); b.recv(1), absent.getsockname()"), "(b'x', ('10.77.9.8', 81))");
+        job.run("sysctl('ipv4/ip_nonlocal_bind', '0')");
+    }
+}
+
+fn closed_connections(fixture: &Fixture) {
+    let mut job = start(fixture, USER);
+    job.run("a, b = pair(reuse_port=True); b.setsockopt(1, socket.SO_LINGER, struct.pack('ii', 1, 100)); fill(b); b.close()");
+    for (node, engine) in [("B", KERNEL), ("A", KERNEL), ("B", USER)] {
+        migd(fixture, &format!("move job {node} --tcp {engine}"));
+        job.run(
+            "with socket.socket() as new: new.setsockopt(1, socket.SO_REUSEPORT, 1); new.bind(('', 80)); new.listen()",
+        );
+    }
+    job.run("while a.recv(1 << 20): pass");
+}
+
+fn owner(fixture: &Fixture) {
+    let mut job = start(fixture, USER);
+    job.run("signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGURG]); a, b = pair(); fcntl.fcntl(b, fcntl.F_SETOWN, os.getpid())");
+    for (node, engine) in [("B", USER), ("A", KERNEL)] {
+        migd(fixture, &format!("move job {node} --tcp {engine}"));
+        job.run(
+            "a.send(b'!', socket.MSG_OOB); assert signal.sigtimedwait([signal.SIGURG], 10); b.recv(1, socket.MSG_OOB)",
+        );
+    }
+}
+
+fn sysctls(fixture: &Fixture) {
+    let mut job = start(fixture, USER);
+    job.run(
+        "for name in 'ipv6/conf/all/disable_ipv6', 'ipv4/ip_forward', 'ipv4/conf/eth0/arp_ignore': sysctl(name, '1')",
+    );
+    job.run("sysctl('ipv6/conf/lo/disable_ipv6', '0'); sysctl('ipv4/route/min_pmtu', '600')");
+    let list = "os.popen('cd /proc/sys/net; grep -rs . ipv?/conf ipv?/neigh ipv?/route').read()";
+    let before = job.run(list);
+    for node in ["B", "A"] {
+        migd(fixture, &format!("move job {node}"));
+        assert_eq!(job.run(list).lines().zip(before.lines()).find(|(now, then)| now != then), None);
+    }
+    job.run("ctypes.CDLL(None).unshare(0x40000000); sysctl('core/somaxconn', '77')");
+    assert_says(&refused(fixture, "move job B --dry-run", 0), &["net.core.somaxconn returns to its default"]);
+    job.run("os.system('ip link set lo up'); held = pair()");
+    assert_refused(fixture, KERNEL, "its own network namespace");
+}
+
+fn refusals(fixture: &Fixture) {
+    let mut job = start(fixture, KERNEL);
+    job.run("sysctl('ipv4/tcp_fastopen', '5')");
+    assert_refused(fixture, KERNEL, "net.ipv4.tcp_fastopen");
+    job.run("at = '127.0.0.1', 80; full = socket.create_server(at, backlog=0); first = socket.create_connection(at)");
+    job.run("early = socket.socket(); early.setblocking(False); early.sendto(b'data', socket.MSG_FASTOPEN, at)");
+    job.run("sysctl('ipv4/tcp_fastopen', '0')");
+    assert_refused(fixture, KERNEL, "uses TCP Fast Open");
+    job.run("early.close(); a, b = socket.socketpair(); full.setsockopt(0, socket.IP_TTL, 7)");
+    job.run("socket.send_fds(a, [b'x'], [full.fileno()]); full.close()");
+    assert_refused(fixture, KERNEL, "in transit");
+    job.run("socket.recv_fds(b, 1, 1)");
+    migd(fixture, "move job B");
+}
+
+/// The options and flags that a socket pair lacks.
+fn send_options(fixture: &Fixture) {
+    let mut job = start(fixture, USER);
+    job.run("a, b = pair(); a.setsockopt(6, socket.TCP_NODELAY, 1); import time");
+    for send in ["a.send(b'head', socket.MSG_MORE)", "a.sendmsg([b'he', b'ad'], [], socket.MSG_MORE)"] {
+        job.run(&format!("begun = time.monotonic(); {send}; b.recv(9); assert time.monotonic() - begun > 0.15"));
+    }
+    job.run("a.setsockopt(6, socket.TCP_NOTSENT_LOWAT, 16384); fill(a)");
+    // The loopback's segments have 64 KiB.
+    job.run("SIOCOUTQNSD = 0x894b; assert struct.unpack('i', fcntl.ioctl(a, SIOCOUTQNSD, bytes(4)))[0] < 128 << 10");
+}
+
+fn addressed_send(fixture: &Fixture) {
+    let (mut job, remedy) = (start(fixture, USER), "move job best --tcp kernel");
+    job.run("a, b = pair(); send = lambda: a.sendmsg([b'x'], [], 0, a.getpeername())");
+    wait_until("the job's log has the remedy", || {
+        job.run("with contextlib.suppress(OSError): send()");
+        refused(fixture, "logs job", 0).contains(remedy)
+    });
+    migd(fixture, remedy);
+    assert_eq!(job.run("send()"), "1");
+}
