@@ -97,6 +97,7 @@ impl AnyShimRequest {
             .or_else(|_| frame::decode(body).map(Self::Container))
             .or_else(|_| frame::decode(body).map(Self::Policy))
             .or_else(|_| frame::decode(body).map(Self::Usage))
+            .or_else(|_| frame::decode(body).map(Self::Log))
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "unknown or malformed request"))
     }
 }

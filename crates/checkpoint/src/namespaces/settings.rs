@@ -15,7 +15,6 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::namespaces::{self, Namespaces};
 use sys::net::netlink::{Entry, Netlink};
@@ -24,6 +23,7 @@ use sys::{Pid, helper_thread, libc};
 use crate::descriptors::namespace::visit;
 use crate::error::{Error, Result};
 use crate::image::HostNames;
+use crate::preflight::file_details::OfferedSettings;
 
 const ROOT: &str = "/proc/sys";
 /// The directories of the namespaced sysctls that the pause reads. Their subdirectories aren't included.
@@ -42,14 +42,7 @@ const PRESET: [&str; 2] = ["net/ipv4/tcp_fastopen", "net/ipv4/ping_group_range"]
 /// Sysctls by their path in `/proc/sys`. Their order is that of writing them: `all` and `default` precede the interfaces.
 type Values = BTreeMap<String, Vec<u8>>;
 
-/// The settings in an offer.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Offered {
-    sysctls: Vec<(String, ByteBuf)>,
-    network: Vec<Entry>,
-}
-
-impl Offered {
+impl OfferedSettings {
     /// Applies them to a target's new namespaces.
     pub fn restore(&self, init: Pid) -> Result<()> {
         restore(init, None, &self.sysctls)?;
@@ -97,8 +90,8 @@ impl Settings {
         visit(init, KINDS, read).map_err(|error| Error::system("reading the job's sysctls", error))
     }
 
-    pub fn offer(&self, init: Pid) -> Result<Offered> {
-        self.changes(init).map(|(_, sysctls, network)| Offered { sysctls, network })
+    pub fn offer(&self, init: Pid) -> Result<OfferedSettings> {
+        self.changes(init).map(|(_, sysctls, network)| OfferedSettings { sysctls, network })
     }
 
     /// The names of the sysctls that have changed too late for [`Settings::changes`].

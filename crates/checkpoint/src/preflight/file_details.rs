@@ -36,7 +36,7 @@ pub struct FileDetails {
     /// See [`crate::Offer::libraries`].
     pub(crate) libraries: super::libraries::Loaded,
     /// The settings of the job's namespaces. They are here because [`crate::Offer`] can't get another field.
-    pub(crate) settings: crate::namespaces::settings::Offered,
+    pub(crate) settings: OfferedSettings,
 }
 
 /// The total size of files in read-only shared mappings that a checkpoint stores. This is meant for system caches, not
@@ -55,6 +55,13 @@ impl FileDetails {
         });
         shared
     }
+}
+
+/// A job's changed sysctls, and its addresses, routes and rules.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OfferedSettings {
+    pub sysctls: Vec<(String, ByteBuf)>,
+    pub network: Vec<sys::net::netlink::Entry>,
 }
 
 /// Tells the target which files it may map during pre-copy.

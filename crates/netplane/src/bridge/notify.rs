@@ -12,7 +12,7 @@ use sys::socket::unix::{self, Half};
 use super::processes::has_capability;
 use super::sockaddr::{self, Family, Given, Purpose};
 use super::socket::{End, Ended, Phase, Socket, Undelivered};
-use super::{Bridge, RefusedAsyncIo, abi, errno, send_flags};
+use super::{Bridge, RefusedAsyncIo, abi, errno};
 use api::sockets::SocketKey;
 
 /// The reply to an intercepted syscall.
@@ -106,7 +106,7 @@ impl Bridge {
             self.reply(call, None, Reply::Proceed);
             return;
         };
-        if send_flags::of(call).is_some_and(|flags| flags & libc::MSG_OOB == 0) {
+        if send_flags(call).is_some_and(|flags| flags & libc::MSG_OOB == 0) {
             drop(end);
             self.note_more(call, key);
             return self.reply(call, None, Reply::Proceed);
@@ -527,6 +527,15 @@ pub(super) fn refusal(error: &std::io::Error) -> Reply {
         Some(libc::ENOENT | libc::ESRCH | libc::EINTR) => Reply::Taken,
         Some(number) => Reply::Done(Err(number)),
         None => Reply::Done(Err(libc::ENOBUFS)),
+    }
+}
+
+/// The flags of a call, if it is a send.
+fn send_flags(call: &Notification) -> Option<i32> {
+    match call.number {
+        libc::SYS_sendto | libc::SYS_sendmmsg => Some(int(call.args[3])),
+        libc::SYS_sendmsg => Some(int(call.args[2])),
+        _ => None,
     }
 }
 

@@ -6,20 +6,10 @@ use api::sockets::SocketKey;
 use sys::process::seccomp::Notification;
 
 use super::Bridge;
-use super::notify::int;
 use super::socket::{Phase, Socket};
 
 /// The offset of `msg_iov` and `msg_iovlen` in `struct msghdr`.
 const VECTOR_AT: u64 = 16;
-
-/// The flags of a call, if it is a send.
-pub(super) fn of(call: &Notification) -> Option<i32> {
-    match call.number {
-        libc::SYS_sendto | libc::SYS_sendmmsg => Some(int(call.args[3])),
-        libc::SYS_sendmsg => Some(int(call.args[2])),
-        _ => None,
-    }
-}
 
 impl Bridge {
     /// Tells the stack where a write with `MSG_MORE` will end. A connection that a worker has isn't recalled for that.
