@@ -110,6 +110,7 @@ fn run(turn: &Turn, Remedy { node, commands }: &Remedy) -> Result<(), String> {
         let facts = match line.split(' ').next() {
             Some("stop" | "kill") if is_about_job => vec![DOWN],
             Some("start" | "restart") if is_about_job => vec![RUNNING],
+            Some("restore") => vec![RUNNING],
             Some("rm") if is_about_job => vec![Fact::State(State::Removed)],
             Some("update") if line.contains("NUMBER") => vec![Fact::Limit(turn.number)],
             _ => Vec::new(),
