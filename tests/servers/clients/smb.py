@@ -8,7 +8,7 @@ from . import TIMEOUT
 
 class Client:
     def __init__(self, address):
-        self.command = ["stdbuf", "-oL", "smbclient", "-s", "/dev/null", "-U%", "-t", str(TIMEOUT), f"//{address}/share"]
+        self.command = ["stdbuf", "-i0", "-oL", "smbclient", "-s", "/dev/null", "-U%", "-t", str(TIMEOUT), f"//{address}/share"]
         self.session = subprocess.Popen(self.command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1)
         self.request("open document", "fnum")
 
