@@ -42,6 +42,7 @@ pub(crate) struct Datagram<'a> {
     pub(crate) destination: IpAddr,
     pub(crate) protocol: u8,
     pub(crate) traffic_class: u8,
+    pub(crate) hop_limit: u8,
     pub(crate) fragment: Option<Fragment>,
     pub(crate) payload: &'a [u8],
 }
@@ -87,9 +88,17 @@ fn parse_v4(data: &[u8], verify: bool) -> Option<Datagram<'_>> {
         destination: IpAddr::V4(packet.dst_addr()),
         protocol: packet.next_header().into(),
         traffic_class: packet.dscp() << 2 | packet.ecn(),
+        hop_limit: packet.hop_limit(),
         fragment,
         payload: packet.payload(),
     })
+}
+
+/// Clears the don't-fragment bit of an IPv4 header.
+pub(crate) fn allow_fragmentation(header: &mut [u8]) {
+    let mut packet = Ipv4Packet::new_unchecked(header);
+    packet.set_dont_frag(false);
+    packet.fill_checksum();
 }
 
 /// The limit on IPv6 extension headers. A packet that reaches it is dropped as a likely attack.
@@ -130,6 +139,7 @@ fn parse_v6(data: &[u8]) -> Option<Datagram<'_>> {
                         destination: IpAddr::V6(packet.dst_addr()),
                         protocol: *payload.first()?,
                         traffic_class: packet.traffic_class(),
+                        hop_limit: packet.hop_limit(),
                         fragment: Some(piece),
                         payload: payload.get(FRAGMENT_HEADER_LEN..)?,
                     });
@@ -142,6 +152,7 @@ fn parse_v6(data: &[u8]) -> Option<Datagram<'_>> {
                     destination: IpAddr::V6(packet.dst_addr()),
                     protocol: next,
                     traffic_class: packet.traffic_class(),
+                    hop_limit: packet.hop_limit(),
                     fragment: None,
                     payload,
                 });

@@ -66,6 +66,7 @@ mod info;
 mod ip;
 mod options;
 mod packet;
+mod policy;
 pub mod portable;
 mod socket;
 mod stack;
@@ -77,6 +78,7 @@ pub use config::{Config, Offload, Secrets};
 pub use info::TcpInfo;
 pub use options::{Congestion, TcpOption, TcpOptions};
 pub use packet::{Checksum, Gso, Handled, PartialChecksum, RxPacket, TxPacket};
+pub use policy::{Device, Policy};
 pub use socket::{Reuse, Shutdown, SocketError, SocketId, State, Status, Urgent};
 pub use stack::{
     CookieOffer, DelegatedConnection, Direction, DivertedPacket, ImageError, Party, PrecopiedSockets, Queue, QueueCopy,

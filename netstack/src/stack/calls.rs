@@ -10,7 +10,7 @@ use crate::tcp::listener::Listener;
 use crate::tcp::urgent::NoUrgent;
 use crate::tcp::{Env, Tuple};
 use crate::{
-    Instant, Reuse, Shutdown, SocketError, SocketId, State, Status, TcpInfo, TcpOption, TcpOptions, Urgent, ip,
+    Instant, Policy, Reuse, Shutdown, SocketError, SocketId, State, Status, TcpInfo, TcpOption, TcpOptions, Urgent, ip,
 };
 
 type Result<T> = std::result::Result<T, SocketError>;
@@ -79,7 +79,8 @@ impl Stack {
             reuse_port: reuse.port,
             listening: false,
         };
-        let bound = self.claim_port(id.index(), claim)?;
+        let is_deferred = address.port() == 0 && socket.policy().defers_port;
+        let bound = if is_deferred { claim.address } else { self.claim_port(id.index(), claim)? };
         let socket = self.socket_mut(id).ok_or(SocketError::NoSuchSocket)?;
         socket.options.reuse_address = reuse.address;
         socket.options.reuse_port = reuse.port;
@@ -97,7 +98,7 @@ impl Stack {
         let start = self.keys.random();
         // Prefer unused ports; share one only as a last resort.
         for only_free in [true, false] {
-            for port in ephemeral(self.config.ephemeral_ports, start, false) {
+            for port in ephemeral(self.port_range(slot), start, false) {
                 if only_free && self.ports.is_used(port) {
                     continue;
                 }
@@ -108,6 +109,10 @@ impl Stack {
             }
         }
         Err(SocketError::AddressInUse)
+    }
+
+    fn port_range(&self, slot: u32) -> (u16, u16) {
+        self.sockets.get(slot).map(Socket::policy).unwrap_or_default().narrow(self.config.ephemeral_ports)
     }
 
     /// `listen(2)`: an unbound socket gets a port first; on a listener it sets a new backlog.
@@ -150,11 +155,13 @@ impl Stack {
         //= https://www.rfc-editor.org/rfc/rfc9293#section-3.9.1.1
         //# Every passive OPEN call either creates a new connection record in LISTEN state, or it returns an error; it
         //# MUST NOT affect any previously created connection record (MUST-41).
-        if self.ports.conflicts(&self.sockets, &claim, id.index()) {
-            return Err(SocketError::AddressInUse);
+        let bound = self.claim_port(id.index(), claim)?;
+        if bound != address {
+            self.ports.remove_owner(address.port(), id.index());
+            self.ports.add_owner(bound.port(), id.index());
         }
         let socket = self.socket_mut(id).ok_or(SocketError::NoSuchSocket)?;
-        socket.kind = Kind::Listener(Listener::new(backlog));
+        (socket.bound, socket.kind) = (Some(bound), Kind::Listener(Listener::new(backlog)));
         self.redistribute();
         Ok(())
     }
@@ -188,15 +195,18 @@ impl Stack {
             Kind::Idle => {}
         }
         let target = self.connect_target(ip::canonical(remote.ip()))?;
-        let bound = socket.bound;
-        let local = self.connect_source(bound, target)?;
+        if !socket.policy().covers(target) {
+            return Err(SocketError::NetworkUnreachable);
+        }
+        let local = self.connect_source(socket.bound, target)?;
+        let bound = socket.bound.filter(|bound| bound.port() != 0);
         if remote.port() == 0 {
             return Err(SocketError::ConnectionRefused);
         }
         let mut tuple = Tuple { local, local_port: 0, remote: target, remote_port: remote.port() };
         tuple.local_port = match bound {
             Some(bound) => bound.port(),
-            None => self.choose_port(&tuple)?,
+            None => self.choose_port(id.index(), &tuple)?,
         };
         let isn = self.reclaim_tuple(now, &tuple)?;
         let parameters = Parameters {
@@ -212,6 +222,9 @@ impl Stack {
         socket.kind = Kind::Connection(Box::new(Connection::connect(&env, parameters)));
         socket.error = None;
         socket.counted = bound.is_none();
+        if socket.bound.take_if(|bound| bound.port() == 0).is_some() {
+            self.ports.remove_owner(0, slot);
+        }
         if socket.counted {
             self.ports.add_connection(tuple.local_address(), socket.options.reuse());
         }
@@ -270,11 +283,11 @@ impl Stack {
     }
 
     /// Chooses an ephemeral port that makes the 4-tuple unique (RFC 6056).
-    fn choose_port(&mut self, tuple: &Tuple) -> Result<u16> {
+    fn choose_port(&mut self, slot: u32, tuple: &Tuple) -> Result<u16> {
         let start = self.keys.port_offset(tuple);
         // Replace a TIME-WAIT connection only if no other port is free.
         for reuse_time_wait in [false, true] {
-            for port in ephemeral(self.config.ephemeral_ports, start, true) {
+            for port in ephemeral(self.port_range(slot), start, true) {
                 if !self.ports.owners(port).is_empty() {
                     continue;
                 }
@@ -533,6 +546,21 @@ impl Stack {
         self.with_connection(now, id.index(), |connection, env| connection.options_changed(env, option));
         self.touch(id.index());
         Ok(())
+    }
+
+    /// Replaces the options of a [`Policy`], also for the connections in a listener's accept queue.
+    pub fn tcp_set_policy(&mut self, id: SocketId, policy: Policy) {
+        let Some(socket) = self.socket_mut(id) else { return };
+        let is_sending = socket.connection().is_some_and(|connection| connection.unsent() > 0);
+        let waiting = socket.listener_mut().map(|listener| listener.queue.clone()).unwrap_or_default();
+        for slot in waiting.into_iter().chain([id.index()]) {
+            if let Some(socket) = self.sockets.get_mut(slot) {
+                socket.policy = (policy != Policy::default()).then(|| Box::new(policy));
+            }
+        }
+        if is_sending {
+            self.touch(id.index());
+        }
     }
 
     /// All options of a socket; the defaults for one that does not exist.

@@ -85,8 +85,8 @@ impl Stack {
     }
 
     fn cookie_offer(&self, now: Instant, slot: u32, tuple: &Tuple) -> Option<CookieOffer> {
-        let Socket { kind: Kind::Listener(queue), options, .. } = self.sockets.get(slot)? else { return None };
-        if !queue.expects_cookies(now) || queue.accept_queue_is_full() {
+        let Socket { kind: Kind::Listener(queue), options, policy, .. } = self.sockets.get(slot)? else { return None };
+        if !queue.expects_cookies(now) || queue.accept_queue_is_full() || policy.iter().any(|it| it.min_ttl > 0) {
             return None;
         }
         Some(self.offer_with(now, options, tuple))

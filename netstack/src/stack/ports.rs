@@ -101,6 +101,7 @@ impl Ports {
             !is_shared && overlap(claim.address.ip(), claim.v6only, *address, false)
         });
         let party = sockets.get(except).map_or(Party::Neutral, |socket| socket.party);
+        let device = sockets.get(except).and_then(|socket| socket.policy().device);
         // A socket that starts listening passed this check when it was bound. In a takeover, the connections are those of
         // the old version.
         if taken && !claim.listening && party != Party::New {
@@ -113,7 +114,8 @@ impl Ports {
             let Some(address) = other.bound else {
                 return false;
             };
-            if !overlap(claim.address.ip(), claim.v6only, address.ip(), other.options.v6only) {
+            let is_apart = device.zip(other.policy().device).is_some_and(|(own, other)| own != other);
+            if is_apart || !overlap(claim.address.ip(), claim.v6only, address.ip(), other.options.v6only) {
                 return false;
             }
             let other_listens = matches!(other.kind, Kind::Listener(_));

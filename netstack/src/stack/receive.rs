@@ -237,11 +237,27 @@ impl Stack {
             remote: datagram.source,
             remote_port: segment.source_port,
         };
-        match self.flows.get(&tuple).copied() {
+        let flow = self.flows.get(&tuple).copied();
+        if tuple.local.is_ipv4() && self.min_ttl(flow, &tuple).is_some_and(|least| datagram.hop_limit < least) {
+            return;
+        }
+        match flow {
             Some(Flow::Socket(slot)) => self.segment_for_socket(now, slot, &tuple, &segment, deliver),
             Some(Flow::HalfOpen(index)) => self.segment_for_half_open(now, index, arrival, &tuple, &segment),
             Some(Flow::TimeWait(index)) => self.segment_for_time_wait(now, index, arrival, &tuple, &segment),
             None => self.segment_without_flow(now, arrival, &tuple, &segment),
+        }
+    }
+
+    /// The `IP_MINTTL` of the socket that would get a segment.
+    fn min_ttl(&self, flow: Option<Flow>, tuple: &Tuple) -> Option<u8> {
+        let of = |slot| Some(self.sockets.get(slot)?.policy.as_ref()?.min_ttl);
+        match flow {
+            Some(Flow::Socket(slot)) => of(slot),
+            Some(Flow::HalfOpen(index)) => of(self.half_open.get(index)?.listener),
+            // This spares most SYNs a second selection of their listener.
+            _ if self.ports.owners(tuple.local_port).iter().all(|slot| of(*slot).is_none()) => None,
+            _ => of(self.listener_for(tuple)?),
         }
     }
 
@@ -358,16 +374,19 @@ impl Stack {
         let mut found: Vec<u32> = Vec::new();
         for &slot in self.ports.owners(tuple.local_port) {
             let socket = self.sockets.get(slot).filter(|socket| socket.party == party);
+            let policy = socket.map(Socket::policy).unwrap_or_default();
             let Some(Socket { kind: Kind::Listener(_), bound: Some(bound), options, .. }) = socket else {
                 continue;
             };
             let score = match (bound.ip(), tuple.local) {
+                _ if !policy.covers(tuple.local) => continue,
                 (bound, local) if bound == local => 3,
                 (IpAddr::V4(any), IpAddr::V4(_)) if any.is_unspecified() => 2,
                 (IpAddr::V6(any), IpAddr::V6(_)) if any.is_unspecified() => 2,
                 (IpAddr::V6(any), IpAddr::V4(_)) if any.is_unspecified() && !options.v6only => 1,
                 _ => continue,
             };
+            let score = 2 * score + u8::from(policy.device.is_some());
             if score > best {
                 best = score;
                 found.clear();
@@ -521,7 +540,8 @@ impl Stack {
         let Some(entry) = self.half_open.get_mut(index) else {
             return;
         };
-        let Some(Socket { kind: Kind::Listener(queue), options, party, .. }) = self.sockets.get_mut(entry.listener)
+        let Some(Socket { kind: Kind::Listener(queue), options, policy, party, .. }) =
+            self.sockets.get_mut(entry.listener)
         else {
             self.drop_half_open(index);
             return self.reject(tuple, segment, arrival.looped);
@@ -538,7 +558,7 @@ impl Stack {
             return;
         }
         let listener = entry.listener;
-        let (options, party) = (options.clone(), *party);
+        let (options, policy, party) = (options.clone(), policy.clone(), *party);
         let Some(entry) = self.drop_half_open(index) else {
             return;
         };
@@ -551,7 +571,7 @@ impl Stack {
         let connection = Connection::accept(&env, &entry, flow_label, arrival.looped);
         socket.kind = Kind::Connection(Box::new(connection));
         socket.waits_at = Some(listener);
-        socket.party = party;
+        (socket.policy, socket.party) = (policy, party);
         socket.counted = true;
         self.ports.add_connection(
             tuple.local_address(),

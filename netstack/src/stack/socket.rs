@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::tcp::Tuple;
 use crate::tcp::connection::Connection;
 use crate::tcp::listener::Listener;
-use crate::{SocketError, SocketId, TcpOptions};
+use crate::{Policy, SocketError, SocketId, TcpOptions};
 
 /// A socket.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -16,6 +16,9 @@ pub(crate) struct Socket {
     /// The address from `bind` or `listen`; `None` for accepted and auto-bound connections.
     pub(crate) bound: Option<SocketAddr>,
     pub(crate) options: TcpOptions,
+    /// `None` is the default, which nearly all sockets have.
+    #[serde(default)]
+    pub(crate) policy: Option<Box<Policy>>,
     pub(crate) error: Option<SocketError>,
     pub(crate) kind: Kind,
     /// The socket is in the stack's `ready` queue.
@@ -61,6 +64,7 @@ impl Socket {
             id,
             bound: None,
             options,
+            policy: None,
             error: None,
             kind: Kind::Idle,
             ready: false,
@@ -69,6 +73,10 @@ impl Socket {
             counted: false,
             party: Party::Neutral,
         }
+    }
+
+    pub(crate) fn policy(&self) -> Policy {
+        self.policy.as_deref().copied().unwrap_or_default()
     }
 
     pub(crate) fn connection(&self) -> Option<&Connection> {

@@ -178,11 +178,12 @@ impl Stack {
 
     /// Adds a neutral listener on the address of the one in `slot`.
     fn add_holder(&mut self, slot: u32) {
-        let Some(Socket { bound: Some(bound), options, .. }) = self.sockets.get(slot) else { return };
-        let (bound, options) = (*bound, options.clone());
+        let Some(Socket { bound: Some(bound), options, policy, .. }) = self.sockets.get(slot) else { return };
+        let (bound, options, policy) = (*bound, options.clone(), policy.clone());
         let holder = self.insert_socket(options);
         if let Some(socket) = self.sockets.get_mut(holder) {
             (socket.bound, socket.kind) = (Some(bound), Kind::Listener(Listener::new(BACKLOG_MAX)));
+            socket.policy = policy;
         }
         self.ports.add_owner(bound.port(), holder);
     }

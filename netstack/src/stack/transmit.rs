@@ -102,10 +102,12 @@ impl Stack {
                 continue;
             };
             socket.ready = false;
+            let policy = socket.policy();
             let Socket { options, kind: Kind::Connection(connection), .. } = socket else {
                 continue;
             };
             let env = Env { now, config: &self.config, is_lean: self.is_lean, options };
+            connection.pace(&env, policy.pacing_rate);
             connection.update_deferred_ack(self.more_queued);
             // With this option, sending makes room. Otherwise only an ACK does.
             let was_full = !matches!(options.notsent_lowat, 0 | u32::MAX) && connection.send_space(&env) == 0;
@@ -119,6 +121,9 @@ impl Stack {
             };
             let looped = connection.looped;
             let plan = write_headers(&mut self.scratch.headers, &self.config, options, slot, connection, &emission);
+            if policy.may_fragment && connection.tuple.remote.is_ipv4() {
+                ip::allow_fragmentation(&mut self.scratch.headers);
+            }
             // The connection may have more to send, so requeue it at the back.
             socket.ready = true;
             self.ready.push_back(slot);

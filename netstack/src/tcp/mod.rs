@@ -2,7 +2,7 @@
 //!
 //! * [`connection`], [`half_open`], [`time_wait`], [`listener`], [`cookie`]: the state machine.
 //! * [`send`], [`receive`], [`ring`], [`urgent`]: the two byte streams.
-//! * [`congestion`], [`recovery`], [`rtt`], [`timers`]: congestion control and loss recovery.
+//! * [`congestion`], [`pacer`], [`recovery`], [`rtt`], [`timers`]: congestion control and loss recovery.
 //! * [`segment`], [`seq`]: the wire format.
 
 pub(crate) mod congestion;
@@ -10,6 +10,7 @@ pub(crate) mod connection;
 pub(crate) mod cookie;
 pub(crate) mod half_open;
 pub(crate) mod listener;
+pub(crate) mod pacer;
 pub(crate) mod receive;
 pub(crate) mod recovery;
 pub(crate) mod ring;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use netstack::{Reuse, SocketError, SocketId, TcpOption};
+use netstack::{Policy, Reuse, SocketError, SocketId, TcpOption};
 
 use crate::harness::wire::{Family, MSS, Wire, plain, raw, short};
-use crate::harness::{ACK, FIN, Seen};
+use crate::harness::{ACK, FIN, Link, Pair, Seen, Side};
 
 fn accepted_with(option: TcpOption) -> (Wire, SocketId, SocketId) {
     let mut wire = Wire::with(Family::V4, plain());
@@ -68,4 +68,22 @@ fn a_closed_connection_shares_its_port_as_its_listener_did() {
     assert_eq!(binds(&mut wire), [Err(SocketError::AddressInUse), Ok(())]);
     wire.wait(Duration::from_secs(61));
     assert_eq!(binds(&mut wire), [Ok(()), Ok(())]);
+}
+
+#[test]
+fn a_paced_connection_keeps_its_rate_through_migrations() {
+    let (mut pair, mut policy) = (Pair::new(1, Link::default()), Policy::default());
+    let (client, server, _) = pair.establish();
+    policy.pacing_rate = 500_000.try_into().ok();
+    pair.stack(Side::A).tcp_set_policy(client, policy);
+    for _ in 0..3 {
+        let step = |_| {
+            pair.write(Side::A, client, &[0; 20_000]);
+            pair.run_for(Duration::from_millis(10));
+            pair.read(Side::B, server).len()
+        };
+        let received: usize = (0..100).map(step).sum();
+        assert!((475_000..525_000).contains(&received), "{received}");
+        pair.move_stack(Side::A);
+    }
 }

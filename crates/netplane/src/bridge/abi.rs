@@ -16,7 +16,9 @@ pub(crate) const KEEPALIVE_OPTIONS: [HookedOption; OPTIONS] = [
 
 /// `SO_*` options for which setsockopt(2) is intercepted, in addition to [`RECORDED`]. All others act directly on the
 /// program's end of the socket pair.
-pub(crate) const SET_NOTIFIED: [i32; 21] = [
+pub(crate) const SET_NOTIFIED: [i32; 23] = [
+    libc::SO_ATTACH_FILTER,
+    libc::SO_ATTACH_BPF,
     SO_BINDTOIFINDEX,
     SO_BUF_LOCK,
     SO_ZEROCOPY,
@@ -65,7 +67,7 @@ pub(crate) const GET_NOTIFIED: [i32; 19] = [
     SO_BUF_LOCK,
 ];
 
-/// `SO_*` options that the bridge only records (see [`super::recorded`]). None of their values contains a pointer or an
+/// `SO_*` options that the bridge records (see [`super::recorded`]). None of their values contains a pointer or an
 /// fd.
 pub(crate) const RECORDED: [i32; 29] = [
     libc::SO_DEBUG,

@@ -97,6 +97,7 @@ impl Bridge {
         if self.stack.tcp_options(id).v6only && remote.is_ipv4() {
             return Err(libc::ENETUNREACH);
         }
+        socket.options.check_route(remote)?;
         drain(end.fd.as_fd(), usize::MAX);
         self.sweep_for_port(remote.port());
         self.stack.tcp_connect(self.now, id, remote).map_err(errno)?;
@@ -160,6 +161,7 @@ impl Bridge {
         let Some(mut socket) = self.remove(key) else {
             return Err(libc::EBADF);
         };
+        socket.options.impose(&mut self.stack, id);
         if let Some(kept) = socket.kept.take() {
             let reuse = netstack::Reuse { address: kept.reuse_address, port: kept.reuse_port };
             for option in super::options::all(&kept) {

@@ -1,4 +1,4 @@
-//! IP, IPv6 and TCP options that the stack doesn't implement.
+//! IP, IPv6 and TCP options that the stack doesn't store. [`super::policy`] gives them their effect.
 //!
 //! A temporary kernel socket supplies their defaults and validates their values, so both are those of the node's kernel.
 //! Only listed options reach that socket, because the shim has privileges that the program may lack.

@@ -104,6 +104,11 @@ impl SocketOptions {
         Ok(SocketOptions { family, tcp, other })
     }
 
+    /// An option that the user-space engine would have refused.
+    pub(crate) fn needs_kernel(&self) -> Option<&'static str> {
+        self.other.unsupported()
+    }
+
     /// Creates a non-blocking socket in the caller's network namespace.
     pub(crate) fn open(&self) -> io::Result<OwnedFd> {
         socket::socket(self.family.number(), libc::SOCK_STREAM | libc::SOCK_NONBLOCK, 0)

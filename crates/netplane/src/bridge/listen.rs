@@ -126,6 +126,7 @@ impl Bridge {
         if let (Some(stack), Some(party)) = (self.stack.as_here(), party) {
             stack.set_party(new, party);
         }
+        socket.options.impose(&mut self.stack, new);
         for option in options {
             let _ = self.stack.tcp_set(self.now, new, option);
         }

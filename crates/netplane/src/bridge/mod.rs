@@ -6,8 +6,8 @@
 //! program holds a kernel TCP socket (a *native socket*) instead of the pair's end.
 //!
 //! * `notify` receives and dispatches syscalls; `listen`, `connect`, `peek` and `options` emulate them.
-//! * `socket_level` handles `SOL_SOCKET` options, and `recorded` those among them that have no effect; `inert`
-//!   handles such options of the other levels.
+//! * `socket_level` handles `SOL_SOCKET` options, and `recorded` those among them that the bridge stores;
+//!   `inert` handles such options of the other levels, and `policy` gives both their effect.
 //! * `keepalive_hook` takes the keepalive options without a trap, and `hooked_options` applies them.
 //! * `abi`, `sockaddr` and `info` define the constants and structures of the socket API.
 //! * `native`, `pending_error` and `close_detection` manage native sockets; `listing` shows listeners in ss(8).
@@ -43,6 +43,7 @@ pub(crate) mod packet_sockets;
 pub(crate) mod pair_pool;
 mod peek;
 mod pending_error;
+mod policy;
 pub(crate) mod prepared;
 pub(crate) mod processes;
 mod queued_data;

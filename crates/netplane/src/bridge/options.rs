@@ -45,10 +45,13 @@ const ALIASES: [Aliases; 3] = [
 
 impl Bridge {
     pub(super) fn call_setsockopt(&mut self, call: &Notification, key: SocketKey, end: &OwnedFd) -> Reply {
-        match self.set_option(call, key, end) {
-            Ok(reply) => reply,
-            Err(number) => Reply::Done(Err(number)),
-        }
+        let former = self.sockets.get(&key).map(|socket| socket.options.clone());
+        let outcome = self.set_option(call, key, end).and_then(|reply| {
+            let (socket, former) = self.sockets.get_mut(&key).zip(former).ok_or(libc::EBADF)?;
+            let id = socket.id();
+            socket.options.enforce(former, &mut self.stack, id).and(Ok(reply))
+        });
+        outcome.unwrap_or_else(|number| Reply::Done(Err(number)))
     }
 
     fn set_option(&mut self, call: &Notification, key: SocketKey, end: &OwnedFd) -> Result<Reply, i32> {

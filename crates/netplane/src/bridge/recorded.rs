@@ -1,4 +1,4 @@
-//! Options of level `SOL_SOCKET` that have no effect on the stack, but that a program can set and read back.
+//! Options of level `SOL_SOCKET` that the stack doesn't store. [`super::policy`] gives them their effect.
 //!
 //! The program's end can't hold them: it is replaced at connect(2) and in a migration, and a Unix socket treats several of them
 //! differently from TCP. So the bridge records what was set, and replays it on a temporary kernel socket for each call. Validation,
@@ -26,6 +26,12 @@ pub(super) struct RecordedOptions(Vec<(i32, ByteBuf)>);
 impl RecordedOptions {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// The value of an option of 32 or 64 bits as it was set, or 0.
+    pub(super) fn number(&self, name: i32) -> u64 {
+        let Some((_, value)) = self.0.iter().find(|(set, _)| *set == name) else { return 0 };
+        value.first_chunk().map_or(first_int(value).cast_unsigned().into(), |bytes| u64::from_ne_bytes(*bytes))
     }
 
     /// setsockopt(2) of one of [`abi::RECORDED`]. The error is an errno.

@@ -396,9 +396,9 @@ pub(super) struct BridgeOptions {
     pub(super) priority: Option<i32>,
     /// SO_BINDTODEVICE
     pub(super) device: String,
-    /// Options with no effect, by level and name, recorded so that they can be read back.
+    /// The options of [`super::inert`], by level and name.
     pub(super) inert: BTreeMap<(i32, i32), i32>,
-    /// `SOL_SOCKET` options with no effect, recorded so that they can be read back.
+    /// The options of [`super::recorded`].
     #[serde(default, skip_serializing_if = "RecordedOptions::is_empty")]
     pub(super) recorded: RecordedOptions,
     /// SO_BUF_LOCK, once the program has set it. Until then it follows from the buffer sizes that were set.

@@ -54,6 +54,8 @@ impl Bridge {
     ) -> Result<Reply, i32> {
         let done = Ok(Reply::Done(Ok(0)));
         match name {
+            // The filter would see no segment, and the program may rely on it to keep peers out.
+            libc::SO_ATTACH_FILTER | libc::SO_ATTACH_BPF => return Err(libc::ENOPROTOOPT),
             libc::SO_LINGER => {
                 if length < 8 {
                     return Err(libc::EINVAL);

@@ -313,7 +313,7 @@ mod tests {
         assert_eq!(get(libc::SOL_SOCKET, libc::SO_RCVTIMEO), ALLOW);
         assert_eq!(set(libc::SOL_SOCKET, libc::SO_RCVTIMEO), NOTIFY);
         assert_eq!(set(libc::SOL_SOCKET, libc::SO_MARK), NOTIFY);
-        assert_eq!(set(libc::SOL_SOCKET, libc::SO_ATTACH_FILTER), ALLOW);
+        assert_eq!(set(libc::SOL_SOCKET, libc::SO_DETACH_FILTER), ALLOW);
         assert_eq!(set(libc::SOL_NETLINK, 1), ALLOW);
     }
 

@@ -219,7 +219,7 @@ impl KernelTcp {
         queued.is_empty().then_some(sockets).ok_or_else(inconsistent)
     }
 
-    fn options(
+    pub(super) fn options(
         &self,
         record: &Record,
         descriptors: &Descriptors,

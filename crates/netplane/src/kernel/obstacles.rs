@@ -1,11 +1,11 @@
 //! Finds the state of kernel sockets that an image can't hold. State that can't be read is an obstacle too.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use api::Obstacle;
 use netstack::State;
-use rustc_hash::FxHashSet;
+use rustc_hash::{FxHashMap, FxHashSet};
 use sys::Pid;
 use sys::net::kernel_tcp::{Record, Role};
 
@@ -38,11 +38,15 @@ impl KernelTcp {
         Some(Obstacle::new("tcp_socket_feature", message).remedy(remedy.to_owned()))
     }
 
-    /// The address of a socket that is bound to none of the job's `own`.
-    pub(crate) fn foreign_socket(&self, own: &[IpAddr]) -> Option<SocketAddr> {
+    /// Describes a socket that the user-space engine can't serve in a job with its `own` addresses.
+    pub(crate) fn needs_kernel(&self, own: &[IpAddr]) -> Option<String> {
         let is_foreign = |host: IpAddr| !host.is_unspecified() && !host.is_loopback() && !own.contains(&host);
-        let live = self.records().filter(|record| record.role != Role::Remnant);
-        live.map(|record| record.local).find(|local| is_foreign(local.ip()))
+        let mut known = FxHashMap::default();
+        self.records().filter(|record| record.role != Role::Remnant).find_map(|record| {
+            let option = || self.options(&record, &self.descriptors, &mut known).ok()?.needs_kernel();
+            let feature = is_foreign(record.local.ip()).then_some("an added address").or_else(option)?;
+            Some(format!("the TCP socket at {} uses {feature}, which --tcp user can't serve", record.local))
+        })
     }
 
     /// Options can be read only through a descriptor, of the socket itself or of an equal one.

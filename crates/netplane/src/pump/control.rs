@@ -20,10 +20,7 @@ impl Pump {
     /// A socket that only the present engine can have.
     fn switch_obstacle(&mut self) -> Option<api::Obstacle> {
         let message = match &self.kernel {
-            Some(kernel) => {
-                let foreign = kernel.foreign_socket(&self.bridge.stack.as_here()?.config().addresses)?;
-                format!("the TCP socket at {foreign} has an address that --tcp user can't serve")
-            }
+            Some(kernel) => kernel.needs_kernel(&self.bridge.stack.as_here()?.config().addresses)?,
             None if self.bridge.ids().into_iter().all(|id| id.stack() == 0) => return None,
             None => "the job has TCP sockets in its own network namespace, which --tcp kernel can't restore".to_owned(),
         };

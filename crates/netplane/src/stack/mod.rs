@@ -338,6 +338,11 @@ impl Stack {
         }
     }
 
+    /// Returns false for a home-routed socket, which keeps its policy.
+    pub(crate) fn tcp_set_policy(&mut self, id: SocketId, policy: netstack::Policy) -> bool {
+        self.of_mut(id).as_here().map(|stack| stack.tcp_set_policy(id.of_stack(0), policy)).is_some()
+    }
+
     pub(crate) fn tcp_options(&self, id: SocketId) -> &TcpOptions {
         self.of(id).tcp_options(id.of_stack(0))
     }

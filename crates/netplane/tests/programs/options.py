@@ -23,8 +23,8 @@ MEASURED = {(SOCKET, socket.SO_SNDBUF), (SOCKET, socket.SO_RCVBUF), (IP, 52), (T
 # SO_INCOMING_CPU, SO_MEMINFO, SO_COOKIE, the interface and hop limit of the SYN, TCP_INFO, the delayed ACK mode, the
 # machine's congestion control and its state, and TCP_TIMESTAMP.
 ARBITRARY = {(SOCKET, 49), (SOCKET, 55), (SOCKET, 57), (IP, 33), (IPV6, 17), (IPV6, 18), (TCP, 11), (TCP, 12), (TCP, 13), (TCP, 26), (TCP, 24)}
-# A job accepts only their defaults: IPV6_MINHOPCOUNT, TCP_REPAIR, TCP_TIMESTAMP, TCP_INQ and the timers' bounds.
-FIXED = {(IPV6, 73), (TCP, 19), (TCP, 24), (TCP, 36), (TCP, 44), (TCP, 45), (TCP, 46)}
+# A job accepts only their defaults: IPV6_MINHOPCOUNT, TCP_REPAIR, TCP_TIMESTAMP, TCP_INQ, TCP_TX_DELAY and the timers' bounds.
+FIXED = {(IPV6, 73), (TCP, 19), (TCP, 24), (TCP, 36), (TCP, 37), (TCP, 44), (TCP, 45), (TCP, 46)}
 # IP_MULTICAST_IF has the size of an int, but is an address.
 ADDRESS = (IP, 32)
 # The differences that state_table.rs lists too: a job keeps the ephemeral port of a stopped listener, and the path MTU

@@ -73,7 +73,7 @@ impl Connection {
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        self.timers.next()
+        self.timers.next().into_iter().chain(self.pacer.as_ref().and_then(|pacer| pacer.deadline())).min()
     }
 
     /// The maximum payload of a segment, after subtracting the timestamp option.
@@ -114,6 +114,7 @@ impl Connection {
     pub(crate) fn end(&mut self) {
         self.state = State::Closed;
         self.timers.stop_all();
+        self.pacer = None;
         self.snd.purge();
         self.syn_due = false;
         self.acking = Acknowledging::default();

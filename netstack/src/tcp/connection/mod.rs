@@ -39,6 +39,7 @@ pub(crate) use self::open::{Parameters, mss_of, own_mss, path_mtu, receive_limit
 pub(crate) use self::output::Emission;
 use self::parts::{Acknowledging, Ecn, ProbeKind, Probing, SegmentSize, SendWindow, Statistics, Timestamps, Usage};
 use super::congestion::Controller;
+use super::pacer::Pacer;
 use super::receive::Receiver;
 use super::recovery::Recovery;
 use super::rtt::RttEstimator;
@@ -84,6 +85,8 @@ pub(crate) struct Connection {
     recovery: Recovery,
     usage: Usage,
     timers: Timers,
+    #[serde(default)]
+    pacer: Option<Box<Pacer>>,
     acking: Acknowledging,
     ecn: Ecn,
     probing: Probing,

@@ -99,6 +99,7 @@ impl Connection {
             opened_at: now,
             small_end: Seq::default(),
             uncorked: Seq::default(),
+            pacer: None,
             awaits_more: [None; 2],
             soft_error: None,
             last_data_sent: now,

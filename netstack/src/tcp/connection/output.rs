@@ -3,8 +3,10 @@
 //! The stack calls [`Connection::poll_output`] until it returns `None`. Each call yields one packet, in this order of
 //! priority: SYN, retransmissions, probes, new data, FIN, and a pure ACK if no other segment carried it.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
+use super::super::pacer::Pacer;
 use super::super::recovery::{DUPLICATE_THRESHOLD, Frto, Phase, Probe};
 use super::super::segment::{Flags, Header};
 use super::super::send::Chunk;
@@ -21,6 +23,9 @@ const CORK_MAX: Duration = Duration::from_millis(200);
 /// During a batch of received packets, an ACK is sent early once the unacknowledged data reaches 1/N of the window
 /// left.
 const UNACKED_SHARE: usize = 4;
+
+/// As on Linux, a connection's initial window isn't paced.
+const UNPACED_SEGMENTS: u64 = 10;
 
 /// A packet to send: its header, and the offset and length of its payload in the send buffer.
 #[derive(Clone, Copy, Debug)]
@@ -55,6 +60,13 @@ impl Connection {
         let unacked = self.rcv.nxt().since(self.timestamps.last_ack_sent);
         if self.acking.soon && (!more || unacked >= self.rcv.window() / UNACKED_SHARE) {
             self.acking.now = true;
+        }
+    }
+
+    /// Limits the following output to this many bytes per second.
+    pub(crate) fn pace(&mut self, env: &Env<'_>, rate: Option<NonZeroU64>) {
+        if self.pacer.as_ref().map(|pacer| pacer.rate) != rate {
+            self.pacer = rate.map(|rate| Box::new(Pacer::new(env.now, rate)));
         }
     }
 
@@ -213,6 +225,7 @@ impl Connection {
             }
             _ => usize::MAX,
         };
+        let goal = self.pacer.as_ref().map_or(goal, |pacer| goal.min(pacer.burst_bytes()));
         let limit = device.min(goal.max(2 * segment));
         (limit / segment).max(1) * segment
     }
@@ -252,6 +265,9 @@ impl Connection {
             self.statistics.segments_retransmitted += segments;
         }
         self.last_data_sent = env.now;
+        if let Some(pacer) = self.pacer.as_mut().filter(|_| self.statistics.data_segments_out >= UNPACED_SEGMENTS) {
+            pacer.on_sent(env.now, payload.1);
+        }
         self.recovery.reduction.on_sent(end.since(start));
         self.timers.start(Timer::Retransmit, env.now + self.rtt.rto());
         // RFC 3168 (6.1.5): retransmissions aren't ECN-capable, so that an old duplicate can't signal congestion.
@@ -366,6 +382,9 @@ impl Connection {
 
     fn poll_new_data(&mut self, env: &Env<'_>) -> Option<Emission> {
         if self.snd.unsent() == 0 {
+            return None;
+        }
+        if self.pacer.as_mut().is_some_and(|pacer| pacer.holds_back(env.now)) {
             return None;
         }
         if self.size.search.is_some()

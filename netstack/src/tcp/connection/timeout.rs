@@ -31,6 +31,7 @@ impl Connection {
     /// Runs the expired timers, and returns a verdict as the error if the connection ends. As on Linux, only a
     /// keepalive timeout sends an RST.
     pub(crate) fn handle_timeout(&mut self, env: &Env<'_>) -> Result<(), Verdict> {
+        self.pacer.iter_mut().for_each(|pacer| pacer.handle_timeout(env.now));
         while let Some(timer) = self.timers.take_due(env.now) {
             match timer {
                 // The probe is due too, and comes first.

@@ -1,5 +1,8 @@
 //! Unusual sockets and settings either migrate with their behavior, or are refused by the dry run.
 
+use std::io::ErrorKind;
+use std::net::TcpStream;
+
 use tests::Fixture;
 use tests::python::{Python, assert_says};
 use tests::wait::wait_until;
@@ -18,7 +21,7 @@ def sysctl(name, value):
 
 #[test]
 fn each_is_kept_or_refused() {
-    tests::cases!(&Fixture::new(); shared_ports, added_addresses, closed_connections, owner, sysctls, refusals, send_options, addressed_send);
+    tests::cases!(&Fixture::new(); shared_ports, added_addresses, closed_connections, owner, sysctls, refusals, send_options, option_effects, refused_options, addressed_send);
 }
 
 fn start(fixture: &Fixture, engine: &str) -> Python {
@@ -125,6 +128,36 @@ fn send_options(fixture: &Fixture) {
     job.run("a.setsockopt(6, socket.TCP_NOTSENT_LOWAT, 16384); fill(a)");
     // The loopback's segments have 64 KiB.
     job.run("SIOCOUTQNSD = 0x894b; assert struct.unpack('i', fcntl.ioctl(a, SIOCOUTQNSD, bytes(4)))[0] < 128 << 10");
+}
+
+/// The kernel engine shows that the expected results are those of Linux.
+fn option_effects(fixture: &Fixture) {
+    let mut job = start(fixture, USER);
+    job.run(include_str!("../../../programs/option_effects.py"));
+    job.run("effects = Effects()");
+    let expected =
+        "('EAGAIN', 'connected', (('127.0.0.2', 0), ['connected', 'connected', 'EADDRNOTAVAIL'], True), True)";
+    let address = fixture.lab.jobs("A").unwrap().iter().find(|it| it.exit.is_none()).unwrap().address;
+    for (node, engine) in [("B", USER), ("A", KERNEL), ("B", USER)] {
+        migd(fixture, &format!("move job {node} --tcp {engine}"));
+        assert_eq!(job.run("effects.observe()"), expected, "{engine}");
+        let outsider = fixture.client().run(|| TcpStream::connect((address, 81)));
+        assert_eq!(outsider.unwrap_err().kind(), ErrorKind::ConnectionRefused, "{engine}");
+    }
+}
+
+fn refused_options(fixture: &Fixture) {
+    let mut job = start(fixture, KERNEL);
+    job.run("a, b = pair(); FILTER, TIMESTAMPING, TX_DELAY = (1, 26), (1, 37), (6, 37); a.setsockopt(*TX_DELAY, 2)");
+    assert_refused(fixture, USER, "TCP_TX_DELAY");
+    job.run("a.setsockopt(*TX_DELAY, 0)");
+    migd(fixture, "move job B --tcp user");
+    job.run(
+        "for option in FILTER, TIMESTAMPING, TX_DELAY:
+    try: a.setsockopt(*option, 2); assert False, option
+    except OSError as error: assert error.strerror == 'Protocol not available'",
+    );
+    assert_eq!(job.run("a.getsockopt(*TX_DELAY)"), "0");
 }
 
 fn addressed_send(fixture: &Fixture) {

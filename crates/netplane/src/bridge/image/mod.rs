@@ -456,6 +456,7 @@ impl Bridge {
         };
         let mut socket = Socket::new(family, inode, phase);
         socket.options = options;
+        socket.id().into_iter().for_each(|id| socket.options.impose(&mut self.stack, id));
         socket.undelivered = undelivered;
         socket.error = error;
         socket.kept = kept;

@@ -75,7 +75,11 @@ impl SocketImage {
             gone = (connection.state == State::Closed).then_some((connection.remote, connection.error));
             shut_write = connection.is_write_shut();
         }
-        let mut id = || stack.import(now, &options.tcp, &endpoint);
+        let mut id = || {
+            let id = stack.import(now, &options.tcp, &endpoint);
+            stack.tcp_set_policy(id, options.other.policy());
+            id
+        };
         let phase = match &endpoint {
             Endpoint::Listener(..) => PhaseImage::Listening { id: id(), returned: Vec::new() },
             Endpoint::Connection(Connection { state: State::SynSent, .. }) => {
