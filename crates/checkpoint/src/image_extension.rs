@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use crate::descriptors::baseline::Difference;
+use crate::descriptors::readiness::Unannounced;
 use crate::error::{Error, Result};
 
 pub(crate) const NAME: &str = "@extension";
@@ -27,6 +28,9 @@ pub(crate) struct Extension {
     /// Set if the image omits the descriptors of unchanged sockets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sockets: Option<Difference>,
+    /// Set in the checking mode.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub readiness: Option<Unannounced>,
 }
 
 /// The amount that the exit of a process adds to a System V semaphore (`SEM_UNDO`).

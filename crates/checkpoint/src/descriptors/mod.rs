@@ -12,6 +12,7 @@
 //! | `dump` | running the handlers |
 //! | `preview` | predicting the external sockets before the freeze |
 //! | `baseline`, `incremental` | omitting the unchanged external sockets from the image |
+//! | `readiness` | finding lost wake-ups in the checking mode |
 //! | `namespace` | running code in the job's namespaces |
 //! | `stub_pair` | the socket pair over which a stub receives its fds |
 //! | `restore` | recreating the files and installing them in the stubs |
@@ -39,6 +40,7 @@ mod kinds;
 pub(crate) mod namespace;
 pub(crate) mod pending_accept;
 mod preview;
+pub(crate) mod readiness;
 mod restore;
 mod scan;
 mod stub_pair;

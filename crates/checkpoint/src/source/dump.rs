@@ -245,7 +245,7 @@ impl Source {
             adjustments.extend(semaphore_undo::dump(image, pids, sets, &mut SourceInjector(&mut by_pid))?);
         }
         let sockets = self.incremental.as_ref().and_then(descriptors::Incremental::difference);
-        Extension { profiles, adjustments, unchanged_threads, sockets }.store(&mut settings)?;
+        Extension { profiles, adjustments, unchanged_threads, sockets, readiness: None }.store(&mut settings)?;
         survey::sort_parents_first(&mut images, |image| (image.process, image.parent));
         // Queried last: a main process that init hasn't reaped by now is certain to be in `images`.
         let (root, root_exit) = match self.control.first()? {

@@ -2,6 +2,7 @@
 //! [`crate::descriptors::baseline`].
 
 use super::Source;
+use crate::descriptors::readiness::Unannounced;
 use crate::descriptors::{Preview, Process};
 use crate::error::{Error, Result};
 use crate::image::TreeImage;
@@ -10,6 +11,7 @@ use crate::process::dump::IdleProcesses;
 use crate::process::freeze;
 use crate::process::restore::signal_actions::EarlyActions;
 use crate::process::sleepers::Sleepers;
+use crate::sandbox::SandboxView;
 
 const SOCKETS_PER_MESSAGE: usize = 4096;
 /// With fewer processes, the pause gains too little to trace the node's system calls for it.
@@ -79,8 +81,7 @@ impl Source {
     /// [`crate::Target::take_baseline`], which must follow the previews. Call it at most once.
     pub fn baseline(&mut self, previews: &[Preview]) -> Result<Vec<Vec<u8>>> {
         let Some(incremental) = &mut self.incremental else { return Ok(Vec::new()) };
-        let processes =
-            Vec::from_iter(self.inside.living()?.iter().map(|it| Process { process: it.process, pid: it.pid }));
+        let processes = living(&self.inside)?;
         let parts = incremental.set_baseline(&processes, previews).chunks(SOCKETS_PER_MESSAGE).chain([&[][..]]);
         parts.map(|part| codec::to_vec(&part).map_err(|error| Error::Image(error.to_string()))).collect()
     }
@@ -93,6 +94,9 @@ impl Source {
         if let Some(sockets) = &mut extension.sockets {
             sockets.pending = incremental.pending();
         }
+        if self.verifies {
+            extension.readiness = Some(Unannounced::read(&living(&self.inside)?)?);
+        }
         extension.store(&mut image.settings)
     }
 
@@ -100,4 +104,8 @@ impl Source {
     pub fn verify_idle_state(&mut self) {
         self.verifies = true;
     }
+}
+
+fn living(job: &SandboxView) -> Result<Vec<Process>> {
+    Ok(job.living()?.iter().map(|it| Process { process: it.process, pid: it.pid }).collect())
 }

@@ -460,6 +460,9 @@ impl Target {
             filler.object(device, inode).and_then(|object| object.try_clone_to_owned().ok())
         };
         restorer.place(&mut self.stubs, externals, &mut objects)?;
+        if let Some(source) = &extension.readiness {
+            source.verify(&descriptors::readiness::Unannounced::read(&listed)?)?;
+        }
         restorer.name_private_sockets(&self.tmpfs.given().map(|own| own.device).collect::<Vec<_>>())?;
         self.tmpfs.finish(&image.shm, &image.tmpfs)?;
 
