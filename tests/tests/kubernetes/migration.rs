@@ -333,3 +333,27 @@ fn a_new_controller_continues_from_every_phase() {
     });
     delete_without_remains(&cluster, "statefulsets");
 }
+
+/// The layers belong to containerd, and have other inode numbers on each node.
+#[test]
+#[ignore = "slow: needs a Kubernetes cluster"]
+fn python_loads_new_libraries_after_each_migration() {
+    let cluster = cluster();
+    cluster.script(&["load", "python"]);
+    cluster.apply(&bare_pod(
+        "runtimeClassName: migd, terminationGracePeriodSeconds: 0, containers: [{name: main, image: 'localhost/python:1',
+         readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1, timeoutSeconds: 5}}]",
+    ));
+    cluster.wait_until_ready("pod/app");
+    let inside = |script| cluster.kubectl(&["exec", "app", "--", "sh", "-ec", script]);
+    let mut known = std::collections::HashMap::new();
+    for (from, to) in [("a", "b"), ("b", "a"), ("a", "b")] {
+        drain(&cluster, from, to);
+        settled_pods(&cluster, 1, to);
+        assert_eq!(inside("wget -qO- http://127.0.0.1/load").split(' ').count(), 2);
+        for line in inside("find /usr -type f -exec stat -c '%i %n' {} +").lines() {
+            let (number, path) = line.split_once(' ').unwrap();
+            assert_eq!(known.entry(number.to_owned()).or_insert_with(|| path.to_owned()), path);
+        }
+    }
+}

@@ -80,12 +80,12 @@ pub fn container_servers(server: Server) {
 /// An entry of tests/servers/matrix.toml migrates `MOVES` times. tests/servers/run drives it, as it does on the virtual
 /// machines, because its clients are Python libraries.
 pub fn stock_servers(entry: &str) {
-    let (trial, migd) = (Trial::new(Disks::Cloned), binary().display().to_string());
-    let fixture = &trial.fixture;
+    // In a lab, a container regains its first device number with every second migration. That must be on another node.
+    let (fixture, migd) = (Setup::default().nodes(3).unkind().up(), binary().display().to_string());
     let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/servers/run"));
     command.arg(format!("--shell={migd} lab exec --lab {} NODE -- sh -c", fixture.lab.names().lab()));
     command.arg(format!("--migd={migd} --socket {}", fixture.lab.control("NODE").display()));
-    command.args(["--nodes", "A", "B", entry]).arg(format!("--moves={}", setting("MOVES", 10)));
+    command.args(["--nodes", "A", "B", "C"]).arg(format!("--moves={}", setting("MOVES", 10))).arg(entry);
     // The clients would use a proxy that the environment names.
     command.env_clear().env("PATH", "/usr/sbin:/usr/bin");
     assert!(fixture.client().run(|| command.status()).expect("Python starts").success());

@@ -155,6 +155,10 @@ table! {
         celery: "celery";
         samba: "samba";
         trafficserver: "trafficserver";
+        python: "python";
+        python_plain: "python_plain";
+        java: "java";
+        postgresql: "postgresql";
     }
 }
 
