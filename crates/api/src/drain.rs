@@ -139,6 +139,30 @@ pub enum IdleRequest {
         /// See [`IdleItem::id`].
         id: String,
     },
+    /// Moves an unused volume, whether or not its node is drained. Reply: an empty `Vec<IdleItem>`.
+    MoveVolume {
+        /// The volume's ID.
+        id: String,
+        /// The target.
+        to: String,
+    },
+    /// Makes a stale copy the current one of a volume whose node was forgotten. Reply: an empty `Vec<IdleItem>`.
+    RecoverVolume {
+        /// The volume's ID.
+        id: String,
+        /// The node with the stale copy.
+        on: String,
+        /// The greatest acceptable age of that copy.
+        allow_stale_ms: u64,
+    },
+    /// Takes the next step in moving a replica of the store. Repeat it until the node has none. Reply: an empty
+    /// `Vec<IdleItem>`.
+    MoveReplica {
+        /// The node that has the replica.
+        from: String,
+        /// The nodes that may get it.
+        to: Vec<String>,
+    },
 }
 
 /// A job that doesn't run, with its volumes, or a volume that no job of its node has.

@@ -3,9 +3,11 @@
 use std::io;
 use std::sync::Arc;
 
+use daemon_cluster::replication::replicas;
 use daemon_node::peer::PeerStream;
 use daemon_node::peer::request::{
-    CopyRequest, DeleteCopies, FetchVolume, FindKept, IsUnused, RankCopy, ResizeVolume, Revert,
+    CopyRequest, DeleteCopies, FetchVolume, FindKept, IsUnused, MoveReplica, RankCopy, RecoverVolume, ResizeVolume,
+    Revert,
 };
 use daemon_node::task::boxed;
 use daemon_storage::attach::fetch;
@@ -21,6 +23,10 @@ pub async fn serve(node: &Arc<StorageContext>, stream: &mut PeerStream, request:
         }
         CopyRequest::IsUnused(layer) => stream.reply::<IsUnused>(Ok(own_volumes::is_unused_here(node, &layer))).await,
         CopyRequest::FetchVolume(id) => stream.reply::<FetchVolume>(fetch::take_over(node, &id).await).await,
+        CopyRequest::RecoverVolume { id, allow_stale_ms } => {
+            stream.reply::<RecoverVolume>(fetch::recover(node, &id, allow_stale_ms).await).await
+        }
+        CopyRequest::MoveReplica(to) => stream.reply::<MoveReplica>(replicas::hand_over(node, to).await).await,
         CopyRequest::ResizeVolume { id, size_bytes } => {
             stream.reply::<ResizeVolume>(resize::here(node, &id, size_bytes).await).await
         }

@@ -167,6 +167,33 @@ impl Replicas {
         }
     }
 
+    /// The next record on the way to one without the node `leaving`, which stays listed until a further node votes.
+    /// `None` if none of the `targets` fits, or the remaining voters that respond would be too few.
+    pub(crate) fn without(
+        &self,
+        leaving: &str,
+        targets: &[String],
+        candidates: &[Candidate],
+        wanted: usize,
+        now_ms: u64,
+    ) -> Option<Replicas> {
+        let mut next = self.clone();
+        if self.voters().count() > wanted {
+            next.nodes.remove(leaving);
+            // etcd still counts the leaving member when it agrees to remove it.
+            let responding = next.voters().filter(|name| candidates.iter().any(|it| it.name == *name && it.responds));
+            if 2 * responding.count() <= self.voters().count() {
+                return None;
+            }
+        } else if self.nodes.contains_key(leaving) && self.nodes.len() <= wanted {
+            let mut others =
+                candidates.iter().filter(|it| targets.contains(&it.name) && !self.nodes.contains_key(&it.name));
+            let heir = others.find(|it| self.check(it, candidates, now_ms).is_ok())?;
+            next.nodes.insert(heir.name.clone(), Replica { daemon: heir.daemon, votes: false });
+        }
+        Some(next)
+    }
+
     /// Removes a node that did not become a voter from the list, and records why.
     pub fn fail(&mut self, node: &Candidate, now_ms: u64) {
         let reason = node.complaint().unwrap_or_else(|| "its etcd member did not catch up".to_owned());
@@ -201,6 +228,19 @@ mod tests {
         let mut replicas = replicas.clone();
         replicas.fill(nodes, 3, now_ms);
         replicas.nodes.into_keys().collect()
+    }
+
+    #[test]
+    fn a_replica_leaves_only_after_its_heir_votes() {
+        let mut all = nodes(&[5; 5]);
+        let step = |replicas: &Replicas, to: &str, all: &[Candidate]| replicas.without("a", &[to.into()], all, 3, 0);
+        assert_eq!(step(&voters(&all[..3]), "b", &all), None);
+        let mut joining = step(&voters(&all[..3]), "e", &all).unwrap();
+        assert_eq!(step(&joining, "d", &all).as_ref(), Some(&joining));
+        joining.nodes.get_mut("e").unwrap().votes = true;
+        assert_eq!(String::from_iter(step(&joining, "e", &all).unwrap().voters()), "bce");
+        all[1].responds = false;
+        assert_eq!(step(&joining, "e", &all), None);
     }
 
     #[test]

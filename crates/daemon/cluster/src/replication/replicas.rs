@@ -284,6 +284,26 @@ pub async fn remove(store: &Store, name: &str) -> Result<(), ApiError> {
     })
 }
 
+/// Takes the next step in moving this node's replica to one of the `targets`.
+///
+/// # Errors
+/// If none of them fits, or the store is unreachable.
+#[boxed]
+pub async fn hand_over(node: &Arc<Node>, targets: Vec<String>) -> Result<(), ApiError> {
+    let Some(Backend::Etcd(etcd)) = node.store.backend() else { return Ok(()) };
+    let step = async {
+        let Some(found) = etcd.get(REPLICAS).await? else { return Ok(()) };
+        let replicas: Replicas = decode(REPLICAS, &found.value)?;
+        let candidates = founding::candidates(node).await;
+        let next = replicas.without(&node.name, &targets, &candidates, node.store.wanted_replicas(), unix_ms());
+        let next = next.context("no other node can take it")?;
+        if next == replicas { Ok(()) } else { write(&etcd, &next, Expect::Revision(found.revision)).await }
+    };
+    step.await.map_err(|error| {
+        ApiError::new(ErrorKind::Conflict, format!("can't move the store replica of node {}: {error:#}", node.name))
+    })
+}
+
 /// The CA key file, for a node that holds a replica. This grants no new privilege: such a node can already admit any
 /// key by writing to the store.
 ///

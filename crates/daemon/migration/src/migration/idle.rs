@@ -38,6 +38,11 @@ pub async fn handle(node: &Arc<MigrationContext>, request: IdleRequest) -> Resul
     let (from, moved) = match request {
         IdleRequest::Plan(from) => (from, None),
         IdleRequest::Move { node, id } => (node, Some(id)),
+        IdleRequest::MoveVolume { id, to } => return ask(node, &to, request::FetchVolume(id)).await,
+        IdleRequest::RecoverVolume { id, on, allow_stale_ms } => {
+            return ask(node, &on, request::RecoverVolume { id, allow_stale_ms }).await;
+        }
+        IdleRequest::MoveReplica { from, to } => return ask(node, &from, request::MoveReplica(to)).await,
         _ => return Err(ApiError::new(ErrorKind::Invalid, "this daemon doesn't know the request")),
     };
     let mut items = list(node, &from).await?;
@@ -58,6 +63,16 @@ pub async fn handle(node: &Arc<MigrationContext>, request: IdleRequest) -> Resul
         views.push(view);
     }
     Ok(views)
+}
+
+/// Lets the node with this name, which may be this one, do the work.
+async fn ask(
+    node: &Node,
+    name: &str,
+    request: impl request::Request<Response = ()>,
+) -> Result<Vec<IdleItem>, ApiError> {
+    node.peers.request_without_timeout(node.members.find(name).await?.peer, request).await?;
+    Ok(Vec::new())
 }
 
 async fn list(node: &Arc<Node>, from: &str) -> Result<Vec<Item>, ApiError> {

@@ -253,6 +253,10 @@ requests!(enum CopyRequest in PeerRequest::Copy {
     IsUnused(layer: VolumeRecord) -> bool,
     /// That node fetches the current copy of the volume with this ID.
     FetchVolume(id: String) -> (),
+    /// See [`api::IdleRequest::RecoverVolume`].
+    RecoverVolume { id: String, allow_stale_ms: u64 } -> (),
+    /// See [`api::IdleRequest::MoveReplica`].
+    MoveReplica(to: Vec<String>) -> (),
     /// Grows that node's current copy of the volume with this ID.
     ResizeVolume { id: String, size_bytes: u64 } -> VolumeRecord,
     /// The rank of that node's copy, if it is the current one.

@@ -11,6 +11,7 @@ use daemon_node::node::Node;
 use daemon_node::obstacles::{self, Participants, Reason};
 use daemon_node::peer::protocol::Arriving;
 use daemon_node::peer::{Feature, request};
+use daemon_node::store::manifests;
 use daemon_node::task::boxed;
 use volumes::Time;
 use volumes::transfer::Conflict;
@@ -140,6 +141,27 @@ pub async fn take_over(node: &Arc<StorageContext>, id: &str) -> Result<(), ApiEr
         Ok(volume) => adopt(node, &volume).await,
         Err(absence) => Err(ApiError::new(ErrorKind::Conflict, absence.situation)),
     }
+}
+
+/// Makes this node's stale copy of the volume with this ID the current one, as a start with `--allow-stale` would.
+///
+/// # Errors
+/// If a job has the volume, its node is merely down, or the copy is missing or too old.
+#[boxed]
+pub async fn recover(node: &Arc<StorageContext>, id: &str, allow_stale_ms: u64) -> Result<(), ApiError> {
+    let Some(stored) = records::find(&node.store, id).await? else { return Ok(()) };
+    records::refuse_if_used(&node.store, &stored.record).await?;
+    let Fetched { stored, current } = fetch(node, stored, Reach::AnyNode).await?;
+    let absence = match current {
+        Ok(volume) => return adopt(node, &volume).await,
+        Err(absence) => absence,
+    };
+    let Some(volume) = absence.use_stale(node, &stored.record, absence.is_lost.then_some(allow_stale_ms)).await? else {
+        return Err(absence.explain(node, &stored.record, None).await);
+    };
+    let replaced = manifests::commit(&node.store, &volume.replace(Some(&stored))).await;
+    replaced.map_err(|error| node.store.report_error(error))?;
+    adopt(node, &volume).await
 }
 
 /// Finds for each other node whether it sees a path on shared storage, so that a job can restart there after this node
