@@ -155,6 +155,9 @@ async fn update_bind(
         let new = Temporary(Arc::clone(&node.volumes), new);
         let [from, to] = [new.1.clone(), old].map(|name| node.volumes.path(&Location::Scratch(name)));
         let (from, to) = (from?, to?);
+        if comparison == Comparison::InPlace && merge::is_same_projection(&from, &to) {
+            return Ok(());
+        }
         let mount_points = Vec::from_iter(mount_points.iter().map(|point| to.join(point)));
         merge::merge(&from, &to, &mount_points).map_err(|source| StorageError::File {
             side: Side::Local,

@@ -143,7 +143,9 @@ pub(in super::super) fn make(image: &ContentImage) -> io::Result<OwnedFd> {
             // Always allow sealing. If the original didn't, its image has F_SEAL_SEAL, which is added later.
             memfd::create(&CString::new(name.as_slice())?)?.into()
         }
-        Origin::Deleted(directory) => make_deleted(directory, image.mode & 0o777)?,
+        Origin::Deleted(directory) => make_deleted(directory, image.mode & 0o777).map_err(|error| {
+            io::Error::new(error.kind(), format!("a deleted file in {}: {error}", String::from_utf8_lossy(directory)))
+        })?,
     };
     let file = File::from(fd);
     fd::set_size(file.as_fd(), image.size)?;
@@ -170,11 +172,13 @@ fn make_deleted(directory: &[u8], mode: u32) -> io::Result<OwnedFd> {
         Err(_) if !near.is_dir() && near.parent().is_some() => make_deleted(directory, mode),
         // The node has replaced a file that the job sees through a read-only mount.
         Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
-            let writable = mounts::copy(File::open(&near)?.as_fd(), b"", false)?;
-            mounts::set_read_only(writable.as_fd(), false)?;
-            fd::open_at(Some(writable.as_fd()), ".".as_ref(), libc::O_TMPFILE | libc::O_RDWR, mode)
-                // The file system itself is read-only, or lacks O_TMPFILE.
-                .or_else(|_| memfd::create(c"deleted").map(OwnedFd::from))
+            let through_writable_mount = || {
+                let writable = mounts::copy(File::open(&near)?.as_fd(), b"", false)?;
+                mounts::set_read_only(writable.as_fd(), false)?;
+                fd::open_at(Some(writable.as_fd()), ".".as_ref(), libc::O_TMPFILE | libc::O_RDWR, mode)
+            };
+            // The mount is in a container's own namespace, or the file system itself is read-only or lacks O_TMPFILE.
+            through_writable_mount().or_else(|_| memfd::create(c"deleted").map(OwnedFd::from))
         }
         // Not every file system supports O_TMPFILE.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EISDIR)) => {

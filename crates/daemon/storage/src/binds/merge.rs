@@ -45,6 +45,26 @@ pub fn merge(new: &Path, old: &Path, mount_points: &[PathBuf]) -> io::Result<()>
     File::open(old)?.set_modified(model.modified()?)
 }
 
+/// Whether two directories of a kubelet show the same files. Each kubelet keeps them in a subdirectory that is named by
+/// the time, so a merge would replace them all.
+pub fn is_same_projection(one: &Path, other: &Path) -> bool {
+    const CURRENT: &str = "..data/";
+    has_same_content(&one.join(CURRENT), &other.join(CURRENT)).unwrap_or(false)
+}
+
+fn has_same_content(one: &Path, other: &Path) -> io::Result<bool> {
+    let (first, second) = (one.symlink_metadata()?, other.symlink_metadata()?);
+    let access = |it: &fs::Metadata| (it.mode(), it.uid(), it.gid());
+    if !first.is_dir() {
+        let digest = |path| Digest::of_file(&File::open(path)?);
+        return Ok(first.is_file() && access(&first) == access(&second) && digest(one)? == digest(other)?);
+    }
+    let names = |path| fs::read_dir(path)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<BTreeSet<_>>>();
+    let all = names(one)?;
+    let is_same = access(&first) == access(&second) && all == names(other)?;
+    all.iter().try_fold(is_same, |is_same, name| Ok(is_same && has_same_content(&one.join(name), &other.join(name))?))
+}
+
 fn is_equal((one, first): (&Path, &fs::Metadata), (other, second): (&Path, &fs::Metadata)) -> io::Result<bool> {
     let parts = |it: &fs::Metadata| (it.mode(), it.uid(), it.gid(), it.len(), it.mtime(), it.mtime_nsec());
     let digest = |path| Digest::of_file(&File::open(path)?);
