@@ -173,7 +173,9 @@ impl Driver {
         self.job.shared.pauses.forbid();
         if let Err(reason) = daemon::check(&self.job.shared.file.control) {
             let remedy = "repeat the command when the daemon and the cluster store respond again; see migd doctor";
-            return Done::Failed(vec![Obstacle::new("store_unavailable", reason).remedy(remedy.to_owned())]);
+            return Done::Failed(vec![
+                Obstacle::new("store_unavailable", reason).remedy(remedy.to_owned()).transient(true),
+            ]);
         }
         if self.sends_sockets() && self.peer.features().takes_packets {
             // Without it, the packets are forwarded after the commit.
