@@ -74,6 +74,9 @@ pub struct ContainerOptions {
     /// Replaces Docker's default capability bounding set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub capabilities: Option<Capabilities>,
+    /// The `oom_score_adj` with which its programs start.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub oom_score_adjust: Option<i32>,
 }
 
 impl fmt::Debug for ContainerOptions {
@@ -92,6 +95,7 @@ impl fmt::Debug for ContainerOptions {
             init,
             groups,
             capabilities,
+            oom_score_adjust,
         } = self;
         f.debug_struct("ContainerOptions")
             .field("entrypoint", entrypoint)
@@ -107,6 +111,7 @@ impl fmt::Debug for ContainerOptions {
             .field("init", init)
             .field("groups", groups)
             .field("capabilities", capabilities)
+            .field("oom_score_adjust", oom_score_adjust)
             .finish()
     }
 }

@@ -23,7 +23,8 @@ pub struct Bind {
     /// Other nodes that see it through shared storage.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub shared_with: Vec<String>,
-    /// Whether the job migrates only to nodes that see it so. Only then may a directory be writable.
+    /// Whether the job migrates only to nodes that see it so. Only then may a directory be writable. Its path must
+    /// have no symbolic link, because whatever else mounts that storage could have made one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub must_be_shared: bool,
     /// Whether its copies are kept in memory only. For a read-only bind with secrets.

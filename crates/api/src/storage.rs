@@ -280,6 +280,8 @@ pub enum NodeSource {
     Ext4Part(PathBuf, String),
     /// A new tmpfs.
     Tmpfs,
+    /// A directory in a tmpfs of the first container. Only an added container can have it.
+    TmpfsPart(Alias),
 }
 
 /// The state of a job's files at a checkpoint. A restore requires the same state.

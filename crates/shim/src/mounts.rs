@@ -20,9 +20,11 @@ pub fn list(file: &StorageFile, container: Option<&str>) -> anyhow::Result<Vec<M
     let convert = |mount @ api::Mount { source, read_only, tmpfs, .. }: &api::Mount<NodeSource>| {
         let (_, target) = mount.place();
         let mount = match source {
+            NodeSource::Bind(path) if is_shared(file, mount) => Mount::bind(path, target).refuse_links(),
             NodeSource::Bind(directory) => Mount::bind(directory, target),
             NodeSource::Ext4(device) => Mount::ext4(device, target),
             NodeSource::Ext4Part(device, path) => Mount::ext4(device, target).part(path),
+            NodeSource::TmpfsPart(alias) => Mount::tmpfs_part(&alias.of, &alias.path, target),
             NodeSource::Tmpfs => {
                 let mut settings = TmpfsSettings::default();
                 (settings.uid, settings.gid, settings.mode) = (tmpfs.uid, tmpfs.gid, tmpfs.mode);
@@ -34,6 +36,11 @@ pub fn list(file: &StorageFile, container: Option<&str>) -> anyhow::Result<Vec<M
         Ok(if *read_only { mount.read_only() } else { mount })
     };
     file.mounts.iter().filter(|mount| !mount.is_root() && mount.place().0 == container).map(convert).collect()
+}
+
+/// See [`api::Bind::must_be_shared`]. Such a mount has no copies, and so is never replaced.
+fn is_shared(file: &StorageFile, mount: &api::Mount<NodeSource>) -> bool {
+    file.storage.binds().any(|(own, bind)| own.target == mount.target && bind.must_be_shared)
 }
 
 /// Sets the size of each tmpfs that has one.
@@ -53,7 +60,9 @@ pub fn rebind(shared: &Shared, sandbox: &Sandbox, idle: Option<&Member>) -> Resu
     let is_bind =
         |target: &str| file.storage.mounts.iter().any(|it| it.target == target && matches!(it.source, Source::Bind(_)));
     let mut result = Ok(());
-    for mount @ api::Mount { source, read_only, .. } in file.mounts.iter().filter(|it| is_bind(&it.target)) {
+    for mount @ api::Mount { source, read_only, .. } in
+        file.mounts.iter().filter(|it| is_bind(&it.target) && !is_shared(&file, it))
+    {
         let NodeSource::Bind(source) = source else { continue };
         let ((own, target), is_idle) = (mount.place(), idle.is_some());
         let container = sandbox.container(own);

@@ -20,6 +20,8 @@ pub(crate) struct Entry {
     pub cgroup: Option<PathBuf>,
     /// The limits with which its programs start.
     pub limits: ResourceLimits,
+    /// Their `oom_score_adj`, unless that is init's.
+    pub oom_score_adjust: Option<i32>,
     /// Their seccomp filter, in addition to init's own.
     pub filter: Option<Program>,
 }

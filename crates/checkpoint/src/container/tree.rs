@@ -17,7 +17,7 @@ use super::system::{self, PROC};
 use crate::descriptors::namespace::enter_namespace;
 use crate::files::tmpfs;
 use crate::init::mounts::Detached;
-use crate::sandbox::mount::Mount;
+use crate::sandbox::mount::{Mount, MountSource, copy_tmpfs_part};
 
 /// The mounts that all containers of a job share.
 const SHARED: [&str; 3] = [tmpfs::PLACE, "/dev/pts", "/dev/mqueue"];
@@ -43,13 +43,23 @@ pub(crate) fn build(init: BorrowedFd<'_>, plan: &Plan<'_>) -> io::Result<(OwnedF
         mounts::add_attributes(cgroup.as_fd(), Attributes::READ_ONLY)?;
         shared.push((CGROUPS, cgroup));
     }
+    let (mut of_hub, mut of_node) = (Vec::new(), Vec::new());
+    for mount in plan.mounts.iter().cloned() {
+        match &mount.source {
+            MountSource::Hub(place) => {
+                of_hub.push((enter_namespace(init, libc::CLONE_NEWNS, || copy_tmpfs_part(place, &mount.part))?, mount));
+            }
+            _ => of_node.push(mount),
+        }
+    }
     let root = plan.layers.mount_provisional()?;
     helper_thread::run("container tree", || {
         // sysfs shows the network of the thread that mounts it.
         namespaces::enter_namespaces(init, libc::CLONE_NEWNET)?;
         namespaces::unshare(Namespaces::MOUNT)?;
         namespaces::make_mounts_slave()?;
-        let mut own = Detached::open(plan.mounts, plan.hidden, true)?;
+        let mut own = Detached::open(&of_node, plan.hidden, true)?;
+        of_hub.into_iter().for_each(|(tree, mount)| own.add(mount, tree));
         system::enter(root, || own.confine(plan.mounts))?;
         for (place, mount) in &shared {
             mounts::attach(mount.as_fd(), pin(place)?.as_fd(), b"")?;

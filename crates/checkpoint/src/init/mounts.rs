@@ -94,6 +94,11 @@ impl Detached {
         Ok(Detached { pending, services, covered: covered(mounts), tmpfs: Vec::new() })
     }
 
+    /// Adds a directory whose source the caller has opened.
+    pub fn add(&mut self, mount: Mount, tree: OwnedFd) {
+        self.pending.push(Pending { mount, tree, is_directory: true, hidden: Vec::new() });
+    }
+
     /// Adapts the mounts to a container's root, which init has just entered. A tmpfs on `/dev` is attached now, because
     /// the container's devices go into it.
     pub fn confine(&mut self, mounts: &[Mount]) -> io::Result<()> {
@@ -228,14 +233,20 @@ impl Pending {
                 mounts::add_attributes(tree.as_fd(), attributes(mount.tmpfs))?;
                 tree
             }
+            MountSource::Hub(_) => return Err(io::Error::other("only an added container can share a tmpfs")),
             MountSource::Ext4(device) => mount_ext4(device, &mount.part)?,
             MountSource::Bind(source) => {
-                let source = source.canonicalize()?;
+                let (opened, given) = (fd::open_at(None, source.as_os_str(), libc::O_PATH, 0)?, source);
+                // Unlike a path, the descriptor can't be redirected after this check.
+                if mount.refuses_links && Path::new(&fd::link_of(opened.as_fd())?) != given {
+                    return Err(io::Error::other("its path leads through a symbolic link"));
+                }
+                let source = given.canonicalize()?;
                 let inside = |hidden: PathBuf| hidden.strip_prefix(&source).map(Path::to_owned).ok();
                 hidden_inside.extend(hidden.iter().filter_map(|hidden| inside(hidden.canonicalize().ok()?)));
                 // A source that is a hidden directory itself was chosen on purpose.
                 hidden_inside.retain(|hidden| !hidden.as_os_str().is_empty());
-                mounts::copy(fd::open_at(None, source.as_os_str(), libc::O_PATH, 0)?.as_fd(), b"", true)?
+                mounts::copy(opened.as_fd(), b"", true)?
             }
         };
         let is_directory = fd::status(tree.as_fd())?.file_type() == libc::S_IFDIR;
@@ -296,6 +307,8 @@ fn describe(mount: &Mount) -> String {
     let target = mount.target.display();
     match &mount.source {
         MountSource::Tmpfs => format!("mounting a tmpfs on {target}"),
-        MountSource::Bind(source) | MountSource::Ext4(source) => format!("mounting {} on {target}", source.display()),
+        MountSource::Bind(source) | MountSource::Ext4(source) | MountSource::Hub(source) => {
+            format!("mounting {} on {target}", source.display())
+        }
     }
 }

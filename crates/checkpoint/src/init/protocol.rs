@@ -90,6 +90,7 @@ pub(crate) struct Spawn {
     pub terminal: bool,
     pub placement: Placement,
     pub limits: Box<ResourceLimits>,
+    pub oom_score_adjust: Option<i32>,
     /// A seccomp filter, in addition to init's own.
     pub filter: Option<Program>,
 }
@@ -101,7 +102,7 @@ impl Spawn {
         identity: Identity,
         terminal: bool,
         placement: Placement,
-        Entry { limits, filter, .. }: Entry,
+        Entry { limits, oom_score_adjust, filter, .. }: Entry,
     ) -> Spawn {
         let bytes = |text: &OsStr| serde_bytes::ByteBuf::from(text.as_bytes());
         Spawn {
@@ -113,6 +114,7 @@ impl Spawn {
             terminal,
             placement,
             limits: Box::new(limits),
+            oom_score_adjust,
             filter,
         }
     }
@@ -121,6 +123,7 @@ impl Spawn {
         let filter = self.filter.as_ref().map(|filter| filters.keep(filter));
         let mut options = LaunchOptions::default();
         (options.controlling_terminal, options.limits, options.filter) = (self.terminal, *self.limits, filter);
+        options.oom_score_adjust = self.oom_score_adjust;
         options
     }
 

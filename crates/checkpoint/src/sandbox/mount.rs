@@ -1,10 +1,10 @@
 //! The mounts that a job is configured with. Init creates them; they aren't part of an image.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{File, Permissions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{PermissionsExt, fchown};
 use std::path::{Component, Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,8 @@ pub struct Mount {
     pub(crate) is_read_only: bool,
     pub(crate) tmpfs: TmpfsSettings,
     pub(crate) part: PathBuf,
+    #[serde(default)]
+    pub(crate) refuses_links: bool,
 }
 
 /// The settings of a [`Mount::tmpfs`], apart from its [size](crate::Container::limit_tmpfs).
@@ -59,6 +61,8 @@ pub(crate) enum MountSource {
     Tmpfs,
     Bind(PathBuf),
     Ext4(PathBuf),
+    /// The tmpfs with this path in the hub.
+    Hub(PathBuf),
 }
 
 impl Mount {
@@ -77,6 +81,17 @@ impl Mount {
     /// superblock.
     pub fn ext4(device: impl Into<PathBuf>, target: impl Into<PathBuf>) -> Mount {
         Mount::new(MountSource::Ext4(device.into()), target.into())
+    }
+
+    /// For an added container: the directory with the relative path `part` in the first container's tmpfs at `of`.
+    pub fn tmpfs_part(of: impl Into<PathBuf>, part: impl Into<PathBuf>, target: impl Into<PathBuf>) -> Mount {
+        Mount::new(MountSource::Hub(of.into()), target.into()).part(part)
+    }
+
+    /// Makes a bind fail if its source leads through a symbolic link, even one that is made while it is mounted.
+    #[must_use]
+    pub fn refuse_links(self) -> Mount {
+        Mount { refuses_links: true, ..self }
     }
 
     /// Makes the mount read-only, including the submounts of a bind. Other mounts of the file system stay writable.
@@ -103,7 +118,14 @@ impl Mount {
     }
 
     fn new(source: MountSource, target: PathBuf) -> Mount {
-        Mount { source, target, is_read_only: false, tmpfs: TmpfsSettings::default(), part: PathBuf::new() }
+        Mount {
+            source,
+            target,
+            is_read_only: false,
+            tmpfs: TmpfsSettings::default(),
+            part: PathBuf::new(),
+            refuses_links: false,
+        }
     }
 }
 
@@ -125,6 +147,12 @@ pub fn mount_ext4(device: &Path, part: &Path) -> io::Result<OwnedFd> {
     copy
 }
 
+/// A detached mount of a directory in the tmpfs at `place`, which is created if it is missing. Runs in the hub.
+pub(crate) fn copy_tmpfs_part(place: &Path, part: &Path) -> io::Result<OwnedFd> {
+    let whole = fd::open_at(None, place.as_os_str(), libc::O_PATH | libc::O_NOFOLLOW, 0)?;
+    mounts::copy(part.components().try_fold(whole, |parent, name| descend(parent.as_fd(), name))?.as_fd(), b"", false)
+}
+
 fn link_of(file: &OwnedFd) -> PathBuf {
     format!("/proc/thread-self/fd/{}", file.as_raw_fd()).into()
 }
@@ -142,8 +170,10 @@ fn descend(parent: BorrowedFd<'_>, name: Component<'_>) -> io::Result<OwnedFd> {
     }
     if is_new {
         let model = fd::status(parent)?;
-        chown(link_of(&found), Some(model.uid), Some(model.gid))?;
-        fs::set_permissions(link_of(&found), Permissions::from_mode(model.mode))?;
+        // In a hub, /proc doesn't show this thread's descriptors.
+        let directory = File::from(fd::open_at(Some(found.as_fd()), ".".as_ref(), libc::O_DIRECTORY, 0)?);
+        fchown(&directory, Some(model.uid), Some(model.gid))?;
+        directory.set_permissions(Permissions::from_mode(model.mode))?;
     }
     Ok(found)
 }

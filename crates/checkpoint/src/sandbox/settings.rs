@@ -26,6 +26,21 @@ impl Container<'_> {
         Ok(())
     }
 
+    /// Gives the programs that start from now on an `oom_score_adj`. Init and the caller get it too if theirs is higher,
+    /// because no program outlives them.
+    ///
+    /// # Errors
+    /// Without the privilege to lower a score.
+    pub fn set_oom_score(&self, score: i32) -> io::Result<()> {
+        for path in [self.sandbox.init, sys::Pid::this()].map(|pid| format!("/proc/{pid}/oom_score_adj")) {
+            if std::fs::read_to_string(&path)?.trim().parse().is_ok_and(|own: i32| own > score) {
+                std::fs::write(path, score.to_string())?;
+            }
+        }
+        self.change(|entry| entry.oom_score_adjust = Some(score));
+        Ok(())
+    }
+
     /// Gives the programs that start from now on a seccomp filter. It migrates as if they had installed it themselves.
     pub fn set_filter(&self, filter: Program) {
         self.change(|entry| entry.filter = Some(filter));

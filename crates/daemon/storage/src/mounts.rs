@@ -46,6 +46,10 @@ pub fn prepare(node: &Storage, storage: JobStorage) -> Result<Prepared, ApiError
                 prepared.file.mounts.push(mount.with(of_bind(node, bind)?));
                 continue;
             }
+            Source::Alias(alias) if is_in_tmpfs(&storage, alias) => {
+                prepared.file.mounts.push(mount.with(NodeSource::TmpfsPart(alias.clone())));
+                continue;
+            }
             Source::Alias(alias) => {
                 let volume = storage.volume_of(alias).ok_or_else(|| ApiError::internal("an alias has no volume"))?;
                 if let Some(directory) = volume.directory() {
@@ -89,6 +93,11 @@ pub fn prepare(node: &Storage, storage: JobStorage) -> Result<Prepared, ApiError
     }
     prepared.file.storage = storage;
     Ok(prepared)
+}
+
+/// An alias can't show the whole tmpfs, which a migration would take for a second one.
+fn is_in_tmpfs(storage: &JobStorage, alias: &Alias) -> bool {
+    !alias.path.is_empty() && storage.mounts.iter().any(|it| it.target == alias.of && it.source == Source::Tmpfs)
 }
 
 /// The source of a bind on this node.

@@ -97,6 +97,11 @@ pub fn restrict(
             .set_limit(limit.resource, limit.soft, limit.hard)
             .with_context(|| format!("--ulimit {limit} of job {job} exceeds the hard limit that node {node} allows"))?;
     }
+    if let Some(score) = own.container.as_ref().and_then(|options| options.oom_score_adjust) {
+        container
+            .set_oom_score(score)
+            .with_context(|| format!("node {node} can't give job {job} the OOM score {score}"))?;
+    }
     if let Some(profile) = own.seccomp.as_ref().and_then(api::Seccomp::profile) {
         let bounding = isolation.bounding();
         container.set_filter(

@@ -113,6 +113,8 @@ pub struct LaunchOptions {
     pub file_locks_max: Option<u64>,
     /// The resource limits that aren't inherited.
     pub limits: ResourceLimits,
+    /// The `oom_score_adj`, unless it is inherited. It is set through the `/proc` that `prepare` leaves.
+    pub oom_score_adjust: Option<i32>,
     /// Runs in the new process, with the caller's privileges. The caller must then be single-threaded, because the
     /// function may allocate.
     pub prepare: Option<fn() -> io::Result<()>>,
@@ -169,6 +171,11 @@ pub(super) fn become_leader(identity: &Identity, options: LaunchOptions) -> io::
         crate::process::set_limit(crate::process::CALLER, libc::RLIMIT_LOCKS, soft.min(hard), hard)?;
     }
     options.prepare.map_or(Ok(()), |prepare| prepare())?;
+    if let Some(score) = options.oom_score_adjust {
+        let mut text = [b' '; 12];
+        io::Write::write_fmt(&mut &mut text[..], format_args!("{score}"))?;
+        std::fs::write("/proc/self/oom_score_adj", text)?;
+    }
     for (resource, (soft, hard)) in (0..).zip(options.limits).filter_map(|(resource, limit)| Some((resource, limit?))) {
         crate::process::set_limit(crate::process::CALLER, resource, soft, hard)?;
     }

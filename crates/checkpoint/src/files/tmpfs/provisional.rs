@@ -44,6 +44,11 @@ pub(crate) fn skip_to(top: &Path, inode: u64) -> io::Result<()> {
 /// Creates the files listed in an offer in a new tmpfs. `inodes` must be ascending.
 pub(super) fn reserve(top: &Path, inodes: &[u64]) -> io::Result<()> {
     let mut last = TMPFS_RESERVED_INODES;
+    // The directories that added containers mount have taken the next numbers.
+    super::walk(top, Path::new(""), &mut |_, _, found| {
+        last = last.max(found.ino());
+        Ok(())
+    })?;
     for &inode in inodes.iter().take_while(|inode| **inode <= INODE_MAX) {
         if inode > last + 1 {
             skip_to(top, inode - 1)?;

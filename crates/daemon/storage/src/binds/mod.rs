@@ -76,6 +76,9 @@ pub(crate) fn tree<'a>(bind: &Bind, source: &'a Path) -> (&'a Path, Selection) {
 /// [`ErrorKind::NotFound`] if it is missing or of another type; [`ErrorKind::Invalid`] if it must not be mounted.
 pub(crate) fn resolve(node: &Node, bind: &Bind) -> Result<String, ApiError> {
     let resolved = paths::source_path(&node.paths, &bind.path)?;
+    if bind.must_be_shared && Path::new(&resolved) != Path::new(&bind.path) {
+        return Err(ApiError::new(ErrorKind::Invalid, "its path leads through a symbolic link"));
+    }
     let is_wanted = |found: Metadata| if bind.is_file { found.is_file() } else { found.is_dir() };
     if Path::new(&resolved).metadata().is_ok_and(is_wanted) {
         return Ok(resolved);

@@ -23,7 +23,9 @@ pub fn find<'a>(definition: &'a JobDefinition, target: &str) -> Option<&'a Conta
 
 /// Reads the files that a job mounts now, smallest first. It blocks.
 pub fn read(node: &Storage, storage: &JobStorage) -> Vec<ContainerFile> {
-    let files = storage.binds().filter(|(mount, bind)| bind.is_file && mount.read_only && !bind.is_volatile);
+    let files = storage
+        .binds()
+        .filter(|(mount, bind)| bind.is_file && mount.read_only && !bind.is_volatile && !bind.must_be_shared);
     let found = files.filter_map(|(mount, bind)| {
         let source = super::source(node, bind).ok()?;
         Some((source.metadata().ok()?, source, &mount.target))
