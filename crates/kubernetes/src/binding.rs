@@ -93,6 +93,11 @@ impl Binding {
     }
 }
 
+/// The namespace of a job's pods.
+pub(crate) fn namespace_of(job: &JobEntry) -> Option<&str> {
+    Some(job.service.labels.get(POD_LABEL)?.split_once('/')?.0)
+}
+
 /// The job with this name; `None` if there is none.
 ///
 /// # Errors

@@ -9,7 +9,9 @@
 //! | [`controller`] | the webhooks, and the migration of pods |
 //! | [`csi`] | the node's part of the CSI driver |
 //! | [`binding`] | which pods stand for a job |
-//! | [`hooks`] | lifecycle hooks, in the form that the shim recognizes |
+//! | [`hooks`], [`startup_probes`] | commands of the kubelet, in the form that the shim recognizes |
+//! | [`pod_settings`] | what admission tells the shim about a pod |
+//! | [`mirror`] | local copies of the API server's objects |
 //! | [`paths`] | the files of a node |
 
 pub mod agent;
@@ -17,10 +19,15 @@ pub mod binding;
 pub mod controller;
 mod csi;
 pub mod hooks;
+mod mirror;
 pub mod paths;
+mod pod_settings;
 pub mod runtime;
+mod startup_probes;
 
 /// The name of the RuntimeClass, and of its handler in containerd.
 pub const RUNTIME_CLASS: &str = "migd";
 /// The name of the CSI driver. The handle of each of its volumes is the name of a managed volume.
 pub const CSI_DRIVER: &str = "volumes.migd.internal";
+/// The label of a node on which migd is installed. It is `true` once pods can run there, and `false` before.
+const NODE_LABEL: &str = "migd.internal/runtime";

@@ -18,6 +18,8 @@ enum Command {
     Uninstall,
     /// Serve the webhooks, and migrate pods
     Controller(controller::Options),
+    /// Wait to be evicted, which tells the controller that this node is being drained
+    Guard,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -35,6 +37,7 @@ async fn main() -> ExitCode {
         Command::Prepared => agent::probe(),
         Command::Uninstall => agent::uninstall().await,
         Command::Controller(options) => controller::run(options).await,
+        Command::Guard => std::future::pending().await,
     };
     result.inspect_err(|error| tracing::error!("{error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }

@@ -25,6 +25,16 @@ pub fn policies() -> PathBuf {
     Path::new(RUN).join("policies")
 }
 
+/// Where a job's first container has the PersistentVolume with this name.
+pub(crate) fn claim_target(name: &str) -> String {
+    format!("/claims/{name}")
+}
+
+/// The node's path for one in a job's first container, which has this PID.
+pub(crate) fn in_job(first: i32, path: &str) -> PathBuf {
+    format!("/proc/{first}/root{path}").into()
+}
+
 /// What the agent tells the shim and the CNI plug-in about their node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -10,6 +10,14 @@ runtimeClass:
   # What the scheduler adds to each pod's requests, for the processes that migd runs beside it.
   overhead:
     memory: 20Mi
+  # Admit its pods only in namespaces that have this label, such as migd.internal/allowed. Default: in all.
+  namespaceLabel: ""
+
+webhooks:
+  # A CA certificate in PEM format. If it is set, the API server must present a client certificate from this CA.
+  clientCA: ""
+  # The address ranges from which the API server and Prometheus connect. If they are set, a NetworkPolicy admits no others.
+  allowFrom: []
 
 network:
   # The range from which the pods of the RuntimeClass get their addresses. It must not overlap the ranges of nodes, other
@@ -58,6 +66,9 @@ migration:
   # How long to wait for a node that can take the pod, and for the pod's copy there to become ready.
   schedulingTimeout: 1m
   preparationTimeout: 10m
+  # Objects of these resources that a pod owns pass to the Pod object that replaces it; others are deleted with the old
+  # one. The controller gets the permission to list, patch and delete them. Add v1/secrets if pods own Secrets.
+  ownedResources: [v1/configmaps, v1/services, v1/persistentvolumeclaims, v1/pods, coordination.k8s.io/v1/leases, batch/v1/jobs]
 
 storageClass:
   # The class of the claims that migrate with their pods. Without a name, none is created.

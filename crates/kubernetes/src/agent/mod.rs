@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | [`installation`], [`containerd`], [`daemon`] | the node's files and services, reached through [`machine`] |
 //! | [`joining`], [`stewardship`] | the membership of the migd cluster, agreed in the [`roster`] |
-//! | [`services`], [`policies`] | the cluster's Services and NetworkPolicies, from their [`mirror`] |
+//! | [`services`], [`policies`] | the cluster's Services and NetworkPolicies, from their [mirror](crate::mirror) |
 //! | [`mod@uninstall`] | Helm's hook |
 
 mod containerd;
@@ -15,7 +15,6 @@ mod daemon;
 mod installation;
 mod joining;
 mod machine;
-mod mirror;
 mod policies;
 mod roster;
 mod services;
@@ -40,15 +39,13 @@ use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::paths::NodeSettings;
-use crate::{RUNTIME_CLASS, csi};
+use crate::{NODE_LABEL, RUNTIME_CLASS, csi};
 use joining::Candidate;
 use roster::StoredRoster;
 use stewardship::Stewardship;
 
 pub use uninstall::uninstall;
 
-/// The label of a node on which migd is installed. It is `true` once pods can run there, and `false` before.
-const NODE_LABEL: &str = "migd.internal/runtime";
 /// The file in the agent's container that says that it has prepared the node.
 const PREPARED_FILE: &str = "/prepared";
 const INTERVAL: Duration = Duration::from_secs(10);

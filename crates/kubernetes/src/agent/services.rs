@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 
-use super::mirror::{Mirror, transport};
+use crate::mirror::{Mirror, transport};
 use crate::paths;
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";

@@ -1,10 +1,9 @@
-//! Provisions and deletes the PersistentVolumes of migd's CSI driver.
+//! Provisions, expands and deletes the PersistentVolumes of migd's CSI driver.
 //!
 //! A finalizer keeps a claim from before its managed volume is created until its PersistentVolume exists. Another keeps
 //! that until the managed volume is removed. So no crash leaks one.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::{ApiError, ClientError, ErrorKind, VolumeRequest, request};
 use futures::{StreamExt, future};
@@ -13,15 +12,17 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use kube::api::{ObjectMeta, PostParams};
+use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use kube::runtime::controller::{Action, Controller};
-use kube::runtime::events::{Event, EventType, Recorder};
+use kube::runtime::events::{EventType, Recorder};
 use kube::runtime::watcher;
 use kube::{Api, Resource, ResourceExt};
+use serde_json::json;
 
-use super::objects::{self, Error, set_finalizer};
+use super::objects::{self, Backoff, Error, describe, set_finalizer};
 use super::{garbage, quantity};
 use crate::CSI_DRIVER;
+use crate::csi::STANDBY_INTERVAL;
 
 const FINALIZER: &str = "migd.internal/volume";
 /// Kubernetes sets it on a claim that needs a new volume.
@@ -30,31 +31,43 @@ const PROVISIONER_ANNOTATION: &str = "volume.kubernetes.io/storage-provisioner";
 const PROVISIONED_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
 /// The smallest managed volume.
 const SIZE_MIN_BYTES: u64 = 16 << 20;
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The parameter of a StorageClass, and the attribute of its volumes, with the age up to which a standby copy replaces a
+/// lost volume.
+pub const ALLOW_STALE: &str = "allowStale";
+const ALLOW_STALE_DEFAULT: &str = "24h";
 
 struct Context {
     kube: kube::Client,
     daemon: api::Client,
     recorder: Recorder,
+    backoff: Backoff,
 }
 
 /// Reconciles all claims and volumes, until it is dropped.
 pub async fn run(kube: kube::Client, daemon: api::Client) {
-    let context = Arc::new(Context { recorder: objects::recorder(&kube), kube: kube.clone(), daemon });
+    let context = Arc::new(Context {
+        recorder: objects::recorder(&kube),
+        kube: kube.clone(),
+        daemon,
+        backoff: Backoff::default(),
+    });
     let claims = Controller::new(Api::all(kube.clone()), watcher::Config::default())
-        .run(provision, |_, _, _| Action::requeue(RETRY_INTERVAL), Arc::clone(&context))
+        .run(provision, |object, _, context| context.backoff.retry(&*object), Arc::clone(&context))
         .for_each(objects::log_failure);
     let volumes = Controller::new(Api::all(kube), watcher::Config::default())
-        .run(reclaim, |_, _, _| Action::requeue(RETRY_INTERVAL), context)
+        .run(reclaim, |object, _, context| context.backoff.retry(&*object), context)
         .for_each(objects::log_failure);
     future::join(claims, volumes).await;
 }
 
 async fn provision(claim: Arc<PersistentVolumeClaim>, context: Arc<Context>) -> Result<Action, Error> {
+    let has_finalizer = claim.finalizers().iter().any(|finalizer| finalizer == FINALIZER);
+    if let Some(volume) = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_ref()).filter(|_| !has_finalizer) {
+        return context.expand(&claim, volume).await;
+    }
     let is_ours = claim.annotations().get(PROVISIONER_ANNOTATION).is_some_and(|name| name == CSI_DRIVER);
     let Some(spec) = claim.spec.as_ref().filter(|_| is_ours) else { return Ok(Action::await_change()) };
     let (api, name) = (objects::beside(&context.kube, &*claim), format!("pvc-{}", claim.uid().unwrap_or_default()));
-    let has_finalizer = claim.finalizers().iter().any(|finalizer| finalizer == FINALIZER);
     let volumes = Api::<PersistentVolume>::all(context.kube.clone());
     let is_deleted = claim.metadata.deletion_timestamp.is_some();
 
@@ -117,10 +130,34 @@ impl Context {
         reason: &str,
         note: String,
     ) -> Result<Action, Error> {
-        let (reason, action) = (reason.to_owned(), "Reconcile".to_owned());
-        let event = Event { type_: EventType::Warning, reason, note: Some(note), action, secondary: None };
-        objects::publish(&self.recorder, &event, &object.object_ref(&())).await;
-        Ok(Action::requeue(RETRY_INTERVAL))
+        objects::report(&self.recorder, &object.object_ref(&()), EventType::Warning, reason, note).await;
+        Ok(self.backoff.retry(object))
+    }
+
+    /// Grows the volume of a bound claim whose request has outgrown its capacity. Each step can be repeated.
+    async fn expand(&self, claim: &PersistentVolumeClaim, name: &str) -> Result<Action, Error> {
+        let capacity = claim.status.as_ref().and_then(|it| quantity::parse(it.capacity.as_ref()?.get("storage")?));
+        let wanted =
+            claim.spec.as_ref().and_then(requested_bytes).filter(|it| capacity.is_some_and(|has| *it > has as u64));
+        let Some(size_bytes) = wanted else { return Ok(Action::await_change()) };
+        let volumes = Api::<PersistentVolume>::all(self.kube.clone());
+        let stored = volumes.get(name).await?;
+        let bound = stored.spec.clone().filter(|it| it.claim_ref.iter().any(|bound| bound.uid == claim.uid()));
+        let Some(source) = bound.and_then(|it| it.csi).filter(|it| it.driver == CSI_DRIVER) else {
+            return Ok(Action::await_change());
+        };
+        let resize = request::Volumes::new(VolumeRequest::Resize { volume: source.volume_handle, size_bytes });
+        let grown = match self.daemon.call(&resize).await {
+            Ok(list) => list.volumes.first().and_then(|volume| volume.size_bytes).unwrap_or(0).max(size_bytes),
+            Err(error) => return self.report(claim, "VolumeResizeFailed", describe(&error)).await,
+        };
+        let fields = json!({ "capacity": { "storage": in_kibibytes(grown) } });
+        objects::patch(&volumes, &stored, json!({ "spec": fields })).await?;
+        let claims = objects::beside::<PersistentVolumeClaim>(&self.kube, claim);
+        claims
+            .patch_status(&claim.name_any(), &PatchParams::default(), &Patch::Merge(json!({ "status": fields })))
+            .await?;
+        Ok(Action::await_change())
     }
 }
 
@@ -128,21 +165,34 @@ impl Context {
 fn size(claim: &PersistentVolumeClaimSpec, class: &StorageClass) -> Result<u64, String> {
     let unsupported = [
         (
-            claim.access_modes.iter().flatten().any(|mode| mode != "ReadWriteOnce"),
-            "access modes other than ReadWriteOnce",
+            claim.access_modes.iter().flatten().any(|mode| mode != "ReadWriteOnce" && mode != "ReadWriteOncePod"),
+            "access modes other than ReadWriteOnce and ReadWriteOncePod",
         ),
         (claim.volume_mode.as_deref() == Some("Block"), "volumeMode: Block"),
         (claim.data_source.is_some() || claim.data_source_ref.is_some(), "a dataSource"),
         (claim.selector.is_some(), "a selector"),
         (claim.volume_attributes_class_name.is_some(), "a volumeAttributesClassName"),
-        (class.parameters.is_some() || class.mount_options.is_some(), "a StorageClass's parameters and mountOptions"),
+        (class.mount_options.is_some(), "a StorageClass's mountOptions"),
     ];
     if let Some((_, feature)) = unsupported.iter().find(|(is_used, _)| *is_used) {
         return Err(format!("migd's volumes don't support {feature}"));
     }
-    let requested = claim.resources.as_ref().and_then(|resources| resources.requests.as_ref()?.get("storage"));
-    let size_bytes = requested.and_then(quantity::parse).ok_or("the claim requests no valid size")?.ceil() as u64;
-    Ok(size_bytes.max(SIZE_MIN_BYTES))
+    for (key, value) in class.parameters.iter().flatten() {
+        let is_time = humantime::parse_duration(value).is_ok_and(|time| time >= api::Standby::INTERVAL_MIN);
+        if !is_time || ![STANDBY_INTERVAL, ALLOW_STALE].contains(&key.as_str()) {
+            let expected = format!("{STANDBY_INTERVAL} or {ALLOW_STALE} with a time of at least 1s");
+            return Err(format!("StorageClass {} has the parameter {key}: {value}; use {expected}", class.name_any()));
+        }
+    }
+    Ok(requested_bytes(claim).ok_or("the claim requests no valid size")?.max(SIZE_MIN_BYTES))
+}
+
+fn requested_bytes(claim: &PersistentVolumeClaimSpec) -> Option<u64> {
+    Some(quantity::parse(claim.resources.as_ref()?.requests.as_ref()?.get("storage")?)?.ceil() as u64)
+}
+
+fn in_kibibytes(bytes: u64) -> Quantity {
+    Quantity(format!("{}Ki", bytes.div_ceil(1024)))
 }
 
 /// Creates a managed volume unless it exists, and returns its size.
@@ -161,11 +211,15 @@ async fn create(daemon: &api::Client, name: &str, size_bytes: u64) -> Result<u64
 fn manifest(claim: &PersistentVolumeClaim, class: &StorageClass, name: String, size_bytes: u64) -> PersistentVolume {
     let source =
         CSIPersistentVolumeSource { driver: CSI_DRIVER.into(), volume_handle: name.clone(), ..Default::default() };
+    let mut volume_attributes = class.parameters.clone();
+    if let Some(attributes) = volume_attributes.as_mut().filter(|all| all.contains_key(STANDBY_INTERVAL)) {
+        attributes.entry(ALLOW_STALE.to_owned()).or_insert_with(|| ALLOW_STALE_DEFAULT.to_owned());
+    }
     let spec = PersistentVolumeSpec {
-        access_modes: Some(vec!["ReadWriteOnce".to_owned()]),
-        capacity: Some([("storage".to_owned(), Quantity(format!("{}Ki", size_bytes.div_ceil(1024))))].into()),
+        access_modes: claim.spec.as_ref().and_then(|spec| spec.access_modes.clone()),
+        capacity: Some([("storage".to_owned(), in_kibibytes(size_bytes))].into()),
         claim_ref: Some(claim.object_ref(&())),
-        csi: Some(CSIPersistentVolumeSource { fs_type: Some("ext4".to_owned()), ..source }),
+        csi: Some(CSIPersistentVolumeSource { fs_type: Some("ext4".to_owned()), volume_attributes, ..source }),
         persistent_volume_reclaim_policy: class.reclaim_policy.clone(),
         storage_class_name: class.metadata.name.clone(),
         ..PersistentVolumeSpec::default()
@@ -177,10 +231,6 @@ fn manifest(claim: &PersistentVolumeClaim, class: &StorageClass, name: String, s
         ..ObjectMeta::default()
     };
     PersistentVolume { metadata, spec: Some(spec), status: None }
-}
-
-fn describe(error: &ClientError) -> String {
-    if let ClientError::Api(error) = error { error.full_message() } else { error.to_string() }
 }
 
 #[cfg(test)]

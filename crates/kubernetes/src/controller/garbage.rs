@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use super::objects::Error;
 use super::observe::UNFINISHED;
 use super::pods::{self, CLASS_LABEL};
-use crate::binding::creator_of;
+use crate::binding::{creator_of, namespace_of};
 
 /// The longest and the shortest time between two sweeps.
 const INTERVAL_MAX: Duration = Duration::from_secs(30);
@@ -67,7 +67,12 @@ async fn sweep(pods: &Pods, daemon: &api::Client) -> Result<(), Error> {
             let page = pods.list(&selection).await?;
             for pod in &page {
                 let (own, continued) = pods::jobs(&pod.metadata);
-                for name in continued.into_iter().chain([&own]) {
+                // Admission doesn't guard the annotations of other pods than migd's.
+                let is_neighbor = |name: &&String| {
+                    let mut namespaces = jobs.iter().filter(|job| job.name == **name).filter_map(namespace_of);
+                    namespaces.all(|it| Some(it) == pod.metadata.namespace.as_deref())
+                };
+                for name in continued.filter(is_neighbor).into_iter().chain([&own]) {
                     garbage.remove(name);
                 }
             }

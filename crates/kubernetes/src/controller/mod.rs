@@ -6,10 +6,19 @@
 //! | [`observe`], [`plan`], [`reconcile`] | read the state of a migration, decide its next step, and take it |
 //! | [`transfers`] | the daemons' part of a migration |
 //! | [`garbage`] | removes what deleted pods leave in migd |
-//! | [`claims`] | provisions volumes |
+//! | [`metadata`], [`dependents`] | the labels, annotations and owned objects that follow a pod |
+//! | [`claims`] | provisions and expands volumes |
+//! | [`custody`], [`guards`] | keep claims and the store from being lost with their [`nodes`] |
+//! | [`metrics`] | the controller's Prometheus metrics |
 
 mod claims;
+mod custody;
+mod dependents;
 mod garbage;
+mod guards;
+mod metadata;
+mod metrics;
+mod nodes;
 mod objects;
 mod observe;
 mod plan;
@@ -48,6 +57,9 @@ pub struct Options {
     /// How many jobs may leave one node at the same time
     #[arg(long, default_value = "4")]
     migrations_per_node: NonZeroUsize,
+    /// A resource whose objects a pod keeps owning, such as v1/configmaps or apps/v1/deployments
+    #[arg(long, value_name = "[GROUP/]VERSION/PLURAL", value_parser = dependents::parse)]
+    owned_resource: Vec<kube::api::ApiResource>,
     #[command(flatten)]
     timing: plan::Timing,
     #[command(flatten)]
@@ -85,9 +97,17 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
 async fn lead(kube: kube::Client, options: &Options, mut is_leader: watch::Receiver<bool>) -> anyhow::Result<()> {
     is_leader.wait_for(|is_leader| *is_leader).await?;
     tracing::info!("this replica is the leader");
+    metrics::METRICS.is_leader.set(1);
     let daemon = api::Client::new(&options.socket);
-    let work = future::join3(
-        reconcile::run(kube.clone(), daemon.clone(), options.timing, options.migrations_per_node.get()),
+    let work = future::join4(
+        reconcile::run(
+            kube.clone(),
+            daemon.clone(),
+            options.timing,
+            options.migrations_per_node.get(),
+            &options.owned_resource,
+        ),
+        custody::run(kube.clone(), daemon.clone()),
         garbage::run(kube.clone(), daemon.clone()),
         claims::run(kube, daemon),
     );

@@ -1,16 +1,24 @@
-//! Conditional writes and events, for any kind of object.
+//! Conditional writes, retries and events, for any kind of object.
 
+use std::collections::HashMap;
 use std::fmt::{Debug, Display};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::runtime::controller;
-use kube::runtime::events::{Event, Recorder};
+use kube::runtime::events::{Event, EventType, Recorder};
 use kube::{Api, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
+use super::metrics::METRICS;
+
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The API server rejects an event with a longer note.
 const NOTE_MAX_BYTES: usize = 1024;
 
@@ -21,6 +29,22 @@ pub enum Error {
     Kubernetes(#[from] kube::Error),
     #[error(transparent)]
     Daemon(#[from] api::ClientError),
+}
+
+/// The delays of the objects whose reconciliations keep failing, by UID.
+#[derive(Default)]
+pub struct Backoff(Mutex<HashMap<Option<String>, (Instant, Duration)>>);
+
+impl Backoff {
+    /// Schedules the next attempt. The delay doubles while one failure follows the other.
+    pub fn retry<K: Resource<DynamicType = ()>>(&self, object: &K) -> controller::Action {
+        METRICS.failures.with_label_values(&[K::kind(&())]).inc();
+        let mut delays = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        delays.retain(|_, (failed_at, delay)| failed_at.elapsed() < *delay + RETRY_DELAY_MAX);
+        let delay = delays.get(&object.uid()).map_or(RETRY_DELAY_MIN, |(_, last)| RETRY_DELAY_MAX.min(2 * *last));
+        delays.insert(object.uid(), (Instant::now(), delay));
+        controller::Action::requeue(delay)
+    }
 }
 
 /// The objects of kind `K` in the namespace of `object`.
@@ -73,6 +97,18 @@ pub async fn publish(recorder: &Recorder, event: &Event, regarding: &ObjectRefer
     if let Err(error) = recorder.publish(&Event { type_, reason, note, action, secondary: None }, regarding).await {
         tracing::warn!(%error, "can't publish an event");
     }
+}
+
+/// Publishes an event about a claim or a volume.
+pub async fn report(recorder: &Recorder, regarding: &ObjectReference, type_: EventType, reason: &str, note: String) {
+    // The recorder would take an event that differs only in its note for a repetition.
+    let (reason, action) = (reason.to_owned(), format!("Reconcile-{:.8x}", Sha256::digest(&note)));
+    publish(recorder, &Event { type_, reason, note: Some(note), action, secondary: None }, regarding).await;
+}
+
+/// A daemon's error with its remedy.
+pub fn describe(error: &api::ClientError) -> String {
+    if let api::ClientError::Api(error) = error { error.full_message() } else { error.to_string() }
 }
 
 /// Logs a result of a [`controller::Controller`], which retries automatically.

@@ -13,9 +13,9 @@ use kube::{Api, ResourceExt};
 use super::objects::Error;
 use super::plan::{Job, Member, Membership, Observed, Timing, Transfer};
 use super::pods::{self, CLASS_LABEL, MIGRATION_LABEL, ORDINAL_LABEL};
-use super::quantity;
 use super::resource::{Phase, PodMigration};
 use super::transfers::Transfers;
+use super::{nodes, quantity};
 use crate::binding::{self, Binding};
 
 /// Selects the pods that occupy resources.
@@ -41,8 +41,16 @@ pub struct Snapshot {
 impl Snapshot {
     /// A pod that a step names.
     pub fn pod(&self, member: Member) -> &Pod {
-        let pod = if member == Member::Named { &self.named } else { &self.clone };
-        pod.as_ref().expect("steps name only observed pods")
+        self.find(member).expect("steps name only observed pods")
+    }
+
+    /// The pod other than `member`.
+    pub fn other(&self, member: Member) -> Option<&Pod> {
+        self.find(if member == Member::Named { Member::Clone } else { Member::Named })
+    }
+
+    fn find(&self, member: Member) -> Option<&Pod> {
+        if member == Member::Named { self.named.as_ref() } else { self.clone.as_ref() }
     }
 }
 
@@ -57,7 +65,7 @@ impl Observer {
             Some(_) if status.phase == Phase::Migrating && matches!(transfer, Transfer::Busy { .. }) => {
                 Job::Unknown("it is about to migrate".to_owned())
             }
-            Some(job) if !status.phase.is_final() => self.job(job).await,
+            Some(job) if !status.phase.is_final() => self.job(job, &namespace).await,
             _ => Job::Absent,
         };
         let named = api.get_opt(&migration.spec.pod_name).await?;
@@ -84,6 +92,14 @@ impl Observer {
             _ => {}
         }
 
+        let has_source = named.iter().any(|pod| !pods::is_deleted(pod) && !pods::has_ended(pod));
+        let is_source_node_closed = match (status.phase, &status.source_node) {
+            (Phase::Migrating | Phase::Switching, Some(node)) if !has_source => {
+                !Api::<Node>::all(self.kube.clone()).get_opt(node).await?.iter().any(nodes::is_open)
+            }
+            _ => false,
+        };
+
         let mut job_name = String::new();
         if let (Phase::Pending, Some(source)) = (status.phase, &named) {
             job_name = match pods::jobs(&source.metadata) {
@@ -109,6 +125,7 @@ impl Observer {
             has_room,
             has_unready_siblings,
             is_wanted,
+            is_source_node_closed,
         };
         Ok(Snapshot { migration, observed, named, clone })
     }
@@ -124,10 +141,10 @@ impl Observer {
             .map_or(Membership::None, |_| Membership::Other)
     }
 
-    async fn job(&self, name: &str) -> Job {
+    async fn job(&self, name: &str, namespace: &str) -> Job {
         let job = match binding::describe(&self.daemon, name).await {
-            Ok(Some(job)) => job,
-            Ok(None) => return Job::Absent,
+            Ok(Some(job)) if binding::namespace_of(&job) == Some(namespace) => job,
+            Ok(_) => return Job::Absent,
             Err(error) => return Job::Unknown(error.to_string()),
         };
         match (job.state, Binding::of(&job.service.labels), job.base.moving_to) {

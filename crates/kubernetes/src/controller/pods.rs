@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodCondition};
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, NodeAffinity, Pod, PodCondition, PodSpec, Probe};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::{Resource, ResourceExt};
 use serde_json::{Value, json};
 
+use super::metadata::{COPIED_ANNOTATION, COST_ANNOTATION, Digest};
 use super::plan::{Membership, PodState};
 use super::quantity;
 use super::resource::PodMigration;
 use crate::binding::{FINISHED_ANNOTATION, JOB_ANNOTATION, OBSERVER_ANNOTATION, job_name};
+use crate::startup_probes;
 
 /// The label of every pod of the RuntimeClass. Selectors can't match a pod's `runtimeClassName`.
 pub const CLASS_LABEL: &str = "migd.internal/pod";
@@ -20,7 +22,10 @@ pub const MIGRATION_LABEL: &str = "migd.internal/migration";
 pub const AFFINITY_ANNOTATION: &str = "migd.internal/node-affinity";
 /// Keeps a clone from starting before the job's binding lists it.
 pub const GATE: &str = "migd.internal/binding";
-pub const COST_ANNOTATION: &str = "controller.kubernetes.io/pod-deletion-cost";
+/// The annotation of a pod whose status omits the address, because another pod of the job shows it.
+pub const HIDDEN_ANNOTATION: &str = "migd.internal/hidden";
+/// The annotation of a clone that only finds a node: see [`Placement::Scout`].
+const SCOUT_ANNOTATION: &str = "migd.internal/scout";
 pub const LOWEST_COST: &str = "-2147483647";
 
 pub fn state(pod: &Pod, membership: Membership) -> PodState {
@@ -36,10 +41,17 @@ pub fn state(pod: &Pod, membership: Membership) -> PodState {
     labels.remove(MIGRATION_LABEL);
     PodState {
         uid: pod.uid().unwrap_or_default(),
-
         node: node(pod).map(str::to_owned),
         workload: controller(pod).filter(|_| !is_owned_by_migration).cloned(),
         labels,
+        metadata: Digest::of(pod),
+        copied: Digest::copied_to(pod),
+        is_hidden: pod.annotations().contains_key(HIDDEN_ANNOTATION),
+        is_scout: pod.annotations().contains_key(SCOUT_ANNOTATION),
+        would_fail_startup: containers(pod).any(|container| {
+            let is_unready = statuses(pod).any(|it| it.name == container.name && is_past_startup(it) && !it.ready);
+            is_unready && container.startup_probe.is_some() && startup_probes::wrap(container).is_none()
+        }),
         membership,
         unschedulable: condition(pod, "PodScheduled")
             .filter(|scheduled| scheduled.reason.as_deref() == Some("Unschedulable"))
@@ -120,13 +132,14 @@ pub fn request(pod: &Pod, resource: &str) -> f64 {
 pub fn observer_metadata(model: &Pod, migration: &PodMigration) -> ObjectMeta {
     let (mut labels, mut annotations) = (model.labels().clone(), model.annotations().clone());
     labels.insert(MIGRATION_LABEL.to_owned(), migration.uid().unwrap_or_default());
-    annotations.remove(AFFINITY_ANNOTATION);
+    annotations.retain(|key, _| ![AFFINITY_ANNOTATION, COPIED_ANNOTATION, SCOUT_ANNOTATION].contains(&key.as_str()));
     annotations.extend([
         (
             JOB_ANNOTATION.to_owned(),
             migration.status.as_ref().and_then(|status| status.job.clone()).unwrap_or_default(),
         ),
         (OBSERVER_ANNOTATION.to_owned(), "true".to_owned()),
+        (HIDDEN_ANNOTATION.to_owned(), "true".to_owned()),
         (FINISHED_ANNOTATION.to_owned(), json!(finished_containers(model)).to_string()),
     ]);
     ObjectMeta { labels: Some(labels), annotations: Some(annotations), ..ObjectMeta::default() }
@@ -142,14 +155,37 @@ pub fn clone_name(source: &Pod, migration: &PodMigration) -> String {
 /// The label with the index of a StatefulSet's pod.
 pub const ORDINAL_LABEL: &str = "apps.kubernetes.io/pod-index";
 
+/// How a clone gets its node.
+#[derive(Debug, Clone, Copy)]
+pub enum Placement<'a> {
+    Scheduled,
+    /// The scheduler places no second pod with a ReadWriteOncePod claim. So a first clone lacks these claims. It never
+    /// starts, and is replaced by a pinned one.
+    Scout(&'a [String]),
+    Pinned(&'a str),
+}
+
 /// The manifest of the clone. `spec` is the source's, with any fields that [`Pod`] doesn't know.
-pub fn clone_of(source: &Pod, spec: Value, migration: &PodMigration, name: &str) -> Value {
+pub fn clone_of(source: &Pod, spec: Value, migration: &PodMigration, name: &str, placement: Placement<'_>) -> Value {
     let (mut metadata, mut spec) = copy(source, spec, migration, name);
     metadata.owner_references.get_or_insert_default().extend(migration.controller_owner_ref(&()));
-    spec["schedulingGates"] = json!([{ "name": GATE }]);
+    let annotations = metadata.annotations.get_or_insert_default();
+    annotations.insert(COPIED_ANNOTATION.to_owned(), json!(Digest::of(source)).to_string());
+    match placement {
+        Placement::Scheduled => spec["schedulingGates"] = json!([{ "name": GATE }]),
+        Placement::Pinned(node) => spec["nodeName"] = node.into(),
+        Placement::Scout(claims) => {
+            annotations.insert(SCOUT_ANNOTATION.to_owned(), "true".to_owned());
+            let is_exclusive =
+                |it: &&mut Value| claims.iter().any(|name| it["persistentVolumeClaim"]["claimName"] == **name);
+            for volume in spec["volumes"].as_array_mut().into_iter().flatten().filter(is_exclusive) {
+                *volume = json!({ "name": volume["name"], "emptyDir": {} });
+            }
+        }
+    }
 
     let affinity = &mut spec["affinity"]["nodeAffinity"];
-    metadata.annotations.get_or_insert_default().insert(AFFINITY_ANNOTATION.to_owned(), affinity.to_string());
+    annotations.insert(AFFINITY_ANNOTATION.to_owned(), affinity.to_string());
     let placement = match &migration.spec.target_node {
         Some(target) => json!({ "key": "metadata.name", "operator": "In", "values": [target] }),
         None => json!({ "key": "metadata.name", "operator": "NotIn", "values": [node(source)] }),
@@ -188,8 +224,17 @@ fn copy(model: &Pod, mut spec: Value, migration: &PodMigration, name: &str) -> (
     for field in ["nodeName", "ephemeralContainers", "overhead", "priority", "preemptionPolicy"] {
         spec[field] = Value::Null;
     }
-    if let Some(affinity) = model.annotations().get(AFFINITY_ANNOTATION) {
-        spec["affinity"]["nodeAffinity"] = serde_json::from_str(affinity).unwrap_or_default();
+    // Release 0.4 let users write this annotation.
+    let original = model.annotations().get(AFFINITY_ANNOTATION);
+    if let Some(affinity) = original.and_then(|json| serde_json::from_str::<Option<NodeAffinity>>(json).ok()) {
+        spec["affinity"]["nodeAffinity"] = json!(affinity);
+    }
+    for field in ["initContainers", "containers"] {
+        for own in spec.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten() {
+            if let Some(probe) = own["name"].as_str().and_then(|name| passed_startup_probe(model, name)) {
+                own["startupProbe"] = json!(probe);
+            }
+        }
     }
     // The job keeps its host name, which must stay in /etc/hosts.
     let host_name = model.name_any();
@@ -233,6 +278,27 @@ fn finished_containers(pod: &Pod) -> BTreeMap<&str, i32> {
     let exits =
         statuses(pod).filter_map(|it| Some((it.name.as_str(), it.state.as_ref()?.terminated.as_ref()?.exit_code)));
     exits.filter(|(name, code)| is_final(name, *code)).collect()
+}
+
+/// The startup probe for a copy of a pod's container, unless that is still in its first startup.
+pub fn passed_startup_probe(pod: &Pod, name: &str) -> Option<Probe> {
+    statuses(pod).find(|status| status.name == name && is_past_startup(status))?;
+    startup_probes::wrap(containers(pod).find(|container| container.name == name)?)
+}
+
+/// The names of the claims that a pod mounts.
+pub fn claims(spec: Option<&PodSpec>) -> impl Iterator<Item = &String> {
+    let volumes = spec.into_iter().flat_map(|spec| spec.volumes.iter().flatten());
+    volumes.filter_map(|volume| Some(&volume.persistent_volume_claim.as_ref()?.claim_name))
+}
+
+/// That includes a sidecar that keeps failing, which would keep a clone's other containers from starting.
+fn is_past_startup(status: &ContainerStatus) -> bool {
+    status.started == Some(true) || status.restart_count > 0 || status.state.iter().all(|it| it.running.is_none())
+}
+
+fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+    pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers))
 }
 
 fn is_sidecar(container: &Container) -> bool {
@@ -289,9 +355,10 @@ mod tests {
             }],
         });
         let source = json!({ "metadata": { "name": "web", "uid": "u" }, "spec": spec });
-        let mut first = clone_of(&pod(&source), spec, &migration(None), "first");
+        let mut first = clone_of(&pod(&source), spec, &migration(None), "first", Placement::Scheduled);
         first["spec"]["nodeName"] = "b".into();
-        let second = clone_of(&pod(&first), first["spec"].clone(), &migration(Some("a")), "second");
+        let second =
+            clone_of(&pod(&first), first["spec"].clone(), &migration(Some("a")), "second", Placement::Scheduled);
         for (clone, operator) in [(&first, "NotIn"), (&second, "In")] {
             let fields = json!([{ "key": "metadata.name", "operator": operator, "values": ["a"] }]);
             let (spec, terms) = (&clone["spec"], json!([{ "matchExpressions": zone, "matchFields": fields }]));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use api::{LifecycleRequest, StopOptions, request};
 use futures::StreamExt;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::{ApiResource, DynamicObject, PartialObjectMeta, Patch, PatchParams, PostParams};
 use kube::runtime::controller::{Action, Controller};
 use kube::runtime::events::{Event, EventType, Recorder};
@@ -16,46 +16,66 @@ use kube::runtime::watcher;
 use kube::{Api, Resource, ResourceExt};
 use serde_json::{Value, json};
 
-use super::objects::{self, delete, set_finalizer};
+use super::dependents;
+use super::metadata::{self, COST_ANNOTATION};
+use super::metrics::METRICS;
+use super::objects::{self, Backoff, delete, set_finalizer};
 use super::observe::{Observer, Snapshot};
 use super::plan::{Change, Job, Member, Step, Timing, Transfer};
-use super::pods::{self, COST_ANNOTATION, GATE, LOWEST_COST, MIGRATION_LABEL};
+use super::pods::{self, GATE, HIDDEN_ANNOTATION, LOWEST_COST, MIGRATION_LABEL, Placement};
 use super::resource::{FINALIZER, Failure, Phase, PodMigration, Reason, Status};
 use super::transfers::Transfers;
 use crate::binding::OBSERVER_ANNOTATION;
 
-/// The pause after a step that failed, and between two requests to cancel a transfer.
+/// The pause between two requests to cancel a transfer.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A step is decided again at once after this many conflicts in a row. Further ones count as failures.
+const CONFLICTS_MAX: u32 = 3;
 
 struct Context {
     observer: Observer,
     transfers: Arc<Transfers>,
     recorder: Recorder,
+    owned_resources: Vec<ApiResource>,
+    backoff: Backoff,
     /// Held during a hand-over, so that a ReplicaSet never has two pods with the lowest cost.
     hand_over: tokio::sync::Mutex<()>,
 }
 
 /// Reconciles all `PodMigration`s, until it is dropped.
-pub async fn run(kube: kube::Client, daemon: api::Client, timing: Timing, transfers_per_node: usize) {
+pub async fn run(
+    kube: kube::Client,
+    daemon: api::Client,
+    timing: Timing,
+    transfers_per_node: usize,
+    owned: &[ApiResource],
+) {
     let controller = Controller::new(Api::<PodMigration>::all(kube.clone()), watcher::Config::default());
     let migrations = controller.store();
     let transfers = Arc::new(Transfers::new(daemon.clone(), transfers_per_node));
     let observer = Observer { kube: kube.clone(), daemon, timing, migrations: migrations.clone() };
-    let context = Context { observer, transfers, recorder: objects::recorder(&kube), hand_over: Default::default() };
+    let context = Context {
+        observer,
+        transfers,
+        recorder: objects::recorder(&kube),
+        owned_resources: owned.to_vec(),
+        backoff: Backoff::default(),
+        hand_over: Default::default(),
+    };
     let migration_of = move |pod: PartialObjectMeta<Pod>| {
         let migration = migrations.find(|it| it.metadata.uid.as_ref() == pod.labels().get(MIGRATION_LABEL))?;
         Some(ObjectRef::from_obj(&*migration))
     };
     controller
         .watches(Api::all(kube), watcher::Config::default().labels(MIGRATION_LABEL), migration_of)
-        .run(reconcile, |_, _, _| Action::requeue(RETRY_INTERVAL), Arc::new(context))
+        .run(reconcile, |migration, _, context| context.backoff.retry(&*migration), Arc::new(context))
         .for_each(objects::log_failure)
         .await;
 }
 
 async fn reconcile(migration: Arc<PodMigration>, context: Arc<Context>) -> Result<Action, objects::Error> {
     let api: Api<PodMigration> = objects::beside(&context.observer.kube, &*migration);
-    let mut turn = None;
+    let (mut turn, mut conflicts) = (None, 0);
     while let Some(migration) = api.get_opt(&migration.name_any()).await? {
         let is_handing_over =
             migration.status.as_ref().is_some_and(|it| it.phase == Phase::Replacing && !it.keeps_name());
@@ -65,8 +85,13 @@ async fn reconcile(migration: Arc<PodMigration>, context: Arc<Context>) -> Resul
         let snapshot = context.observer.observe(migration, &context.transfers).await?;
         match context.perform(&snapshot, snapshot.observed.next_step()).await {
             Ok(Some(pause)) => return Ok(Action::requeue(pause)),
-            Err(objects::Error::Kubernetes(kube::Error::Api(status))) if status.is_conflict() => {}
-            result => drop(result?),
+            Err(objects::Error::Kubernetes(kube::Error::Api(status)))
+                if status.is_conflict() && conflicts < CONFLICTS_MAX =>
+            {
+                conflicts += 1;
+            }
+            Ok(None) => conflicts = 0,
+            Err(error) => return Err(error),
         }
     }
     context.transfers.forget(&ObjectRef::from_obj(&*migration));
@@ -95,7 +120,13 @@ impl Context {
             Step::CreateClone => {
                 let name = observed.status.clone_name.as_deref().unwrap_or_default();
                 let source = snapshot.pod(Member::Named);
-                match self.create_copy(source, |spec| pods::clone_of(source, spec, migration, name)).await {
+                let exclusive = self.exclusive_claims(source).await?;
+                let placement = match &observed.status.target_node {
+                    Some(node) => Placement::Pinned(node),
+                    None if exclusive.is_empty() => Placement::Scheduled,
+                    None => Placement::Scout(&exclusive),
+                };
+                match self.create_copy(source, |spec| pods::clone_of(source, spec, migration, name, placement)).await {
                     // A quota, a policy or a namesake.
                     Err(kube::Error::Api(status)) if matches!(status.code, 400 | 403 | 409 | 422) => {
                         let message = format!("can't create the pod's clone {name}: {}", status.message);
@@ -109,7 +140,7 @@ impl Context {
                 let clone = snapshot.pod(Member::Clone);
                 self.create_copy(clone, |spec| pods::successor_of(clone, spec, migration)).await?;
             }
-            Step::Change(member, change) => self.change(snapshot, snapshot.pod(member), change).await?,
+            Step::Change(member, change) => self.change(snapshot, member, change).await?,
             Step::Bind { old, new } => {
                 let is_clone = observed.clone.as_ref().is_some_and(|clone| clone.uid == new.holder);
                 let holder = snapshot.pod(if is_clone { Member::Clone } else { Member::Named });
@@ -136,11 +167,13 @@ impl Context {
         if is_new_phase && let (Phase::Switching, Some(job)) = (status.phase, &status.job) {
             let downtime_us = self.transfers.downtime_us(&ObjectRef::from_obj(migration), job).await;
             status.downtime = downtime_us.map(|us| format!("{:.1?}", Duration::from_micros(us)));
+            downtime_us.into_iter().for_each(|us| METRICS.downtime.observe(Duration::from_micros(us).as_secs_f64()));
         }
+        status.update_conditions();
         let patch = json!({ "metadata": { "resourceVersion": migration.resource_version() }, "status": status });
         let api = objects::beside::<PodMigration>(&self.observer.kube, migration);
-        api.patch_status(&migration.name_any(), &PatchParams::default().validation_strict(), &Patch::Merge(patch))
-            .await?;
+        // Helm doesn't upgrade the CRD, and an earlier one drops the conditions.
+        api.patch_status(&migration.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await?;
         if is_new_phase {
             self.announce(migration, &status).await;
         }
@@ -166,6 +199,9 @@ impl Context {
             Phase::Succeeded => format!("pod {pod} of node {from} continues as pod {result} on node {to}"),
             Phase::Failed => format!("pod {pod} was not migrated: {}", status.message.as_deref().unwrap_or_default()),
         };
+        if status.phase.is_final() {
+            METRICS.migrations.with_label_values(&[status.cause()]).inc();
+        }
         tracing::info!("{note}");
         let type_ = if status.phase == Phase::Failed { EventType::Warning } else { EventType::Normal };
         let reason = format!("{:?}", status.phase);
@@ -184,16 +220,54 @@ impl Context {
     async fn create_copy(&self, model: &Pod, manifest: impl FnOnce(Value) -> Value) -> kube::Result<()> {
         let (kube, namespace) = (self.observer.kube.clone(), model.namespace().unwrap_or_default());
         let api = Api::<DynamicObject>::namespaced_with(kube, &namespace, &ApiResource::erase::<Pod>(&()));
-        let spec = api.get(&model.name_any()).await?.data["spec"].take();
+        let mut current = api.get(&model.name_any()).await?;
+        // The next decision notices that another pod has taken the name.
+        if current.uid() != model.uid() {
+            return Ok(());
+        }
+        let spec = current.data["spec"].take();
         let copy = serde_json::from_value(manifest(spec)).map_err(kube::Error::SerdeError)?;
         api.create(&PostParams::default(), &copy).await.map(drop)
     }
 
-    async fn change(&self, snapshot: &Snapshot, pod: &Pod, change: Change) -> kube::Result<()> {
-        let api = objects::beside::<Pod>(&self.observer.kube, pod);
+    /// The names of a pod's ReadWriteOncePod claims.
+    async fn exclusive_claims(&self, pod: &Pod) -> kube::Result<Vec<String>> {
+        let (api, mut names) = (objects::beside::<PersistentVolumeClaim>(&self.observer.kube, pod), Vec::new());
+        for name in Vec::from_iter(pods::claims(pod.spec.as_ref())) {
+            let modes = api.get_opt(name).await?.and_then(|claim| claim.spec?.access_modes).unwrap_or_default();
+            names.extend((modes == ["ReadWriteOncePod"]).then(|| name.clone()));
+        }
+        Ok(names)
+    }
+
+    async fn change(&self, snapshot: &Snapshot, member: Member, change: Change) -> kube::Result<()> {
+        let (kube, pod, other) = (&self.observer.kube, snapshot.pod(member), snapshot.other(member));
+        let api = objects::beside::<Pod>(kube, pod);
+        // A ReplicaSet may delete the source as soon as it has the clone.
+        let succession = match change {
+            Change::Promote | Change::HandOver => other.and_then(Pod::uid).zip(Some(pod)),
+            Change::Retire => pod.uid().zip(other),
+            _ => None,
+        };
+        if let Some((former, heir)) = succession {
+            dependents::pass_on(kube, &self.owned_resources, &former, heir).await?;
+        }
         let metadata = |field: &str, key: &str, value: Option<&str>| json!({ "metadata": { field: { key: value } } });
         let patch = match change {
-            Change::Delete => return delete(&api, pod).await,
+            Change::Delete | Change::Retire => return delete(&api, pod).await,
+            Change::Reveal | Change::Conceal => {
+                // If the other pod has no address, the kubelet supplies it.
+                let shown =
+                    other.filter(|_| change == Change::Reveal).and_then(|it| it.status.clone()).unwrap_or_default();
+                let mut patch =
+                    metadata("annotations", HIDDEN_ANNOTATION, (change == Change::Conceal).then_some("true"));
+                patch["metadata"]["resourceVersion"] = json!(pod.resource_version());
+                patch["status"] = json!({ "podIP": shown.pod_ip, "podIPs": shown.pod_ips });
+                return api
+                    .patch_status(&pod.name_any(), &PatchParams::default(), &Patch::Merge(patch))
+                    .await
+                    .map(drop);
+            }
             Change::Claim => metadata("labels", MIGRATION_LABEL, snapshot.migration.metadata.uid.as_deref()),
             Change::Release => metadata("labels", MIGRATION_LABEL, None),
             Change::Demote => metadata("annotations", OBSERVER_ANNOTATION, Some("true")),
@@ -203,11 +277,7 @@ impl Context {
                 let gates = pod.spec.iter().flat_map(|spec| spec.scheduling_gates.iter().flatten());
                 json!({ "spec": { "schedulingGates": Vec::from_iter(gates.filter(|gate| gate.name != GATE)) } })
             }
-            Change::CopyLabels => {
-                let wanted = snapshot.pod(Member::Named).labels();
-                let keys = pod.labels().keys().chain(wanted.keys()).filter(|key| *key != MIGRATION_LABEL);
-                json!({ "metadata": { "labels": Value::from_iter(keys.map(|key| (key, json!(wanted.get(key))))) } })
-            }
+            Change::CopyMetadata => metadata::patch(snapshot.pod(Member::Named), pod),
             Change::HandOver => {
                 let owners = pods::other_owners(pod).into_iter().chain(snapshot.observed.status.workload.clone());
                 json!({ "metadata": { "ownerReferences": Vec::from_iter(owners) } })

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Pod;
-use kube::{Resource, ResourceExt};
+use kube::{CustomResourceExt, Resource, ResourceExt};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -48,6 +48,18 @@ fn assert_kept(new: &Value, old: &Value, schema: &Value) {
         Value::Array(old) => old.iter().enumerate().for_each(|(at, old)| assert_kept(&new[at], old, &schema["items"])),
         _ => assert_eq!(new, old),
     }
+}
+
+/// With `UPDATE_REFERENCE=1`, it writes the file.
+#[test]
+fn the_chart_has_the_reference_definition() {
+    let derived = PodMigration::crd();
+    if std::env::var_os("UPDATE_REFERENCE").is_some() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/helm/migd/crds/podmigrations.yaml");
+        let header = "# Generated from crates/kubernetes/src/controller/resource.rs by `make reference`.";
+        return std::fs::write(path, format!("{header}\n{}", serde_saphyr::to_string(&derived).unwrap())).unwrap();
+    }
+    assert_eq!(serde_saphyr::from_str::<Value>(DEFINITION).unwrap(), json!(derived), "run: make reference");
 }
 
 #[test]

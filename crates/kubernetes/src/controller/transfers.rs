@@ -9,6 +9,7 @@ use api::{Client, ClientError, HistoryQuery, MigrationEvent, MigrationOptions, M
 use kube::runtime::reflector::ObjectRef;
 use tokio::sync::{Notify, Semaphore};
 
+use super::objects::describe;
 use super::plan::Transfer;
 use super::resource::{Failure, Obstacle, PodMigration, Reason};
 
@@ -93,10 +94,8 @@ impl Transfers {
     /// Returns the downtime in microseconds. There is no dry run, since a migration begins with the same checks.
     async fn migrate(&self, job: String, to: &str) -> Result<u64, Failure> {
         let failed = |cause: String| format!("the migration of job {job} to node {to} failed: {cause}");
-        let outcome = self.outcome(&job, to).await.map_err(|error| {
-            let cause = if let ClientError::Api(error) = &error { error.full_message() } else { error.to_string() };
-            Failure::new(Reason::Interrupted, failed(cause))
-        })?;
+        let outcome = self.outcome(&job, to).await;
+        let outcome = outcome.map_err(|error| Failure::new(Reason::Interrupted, failed(describe(&error))))?;
         if let MigrationOutcome::Moved(summary) = &outcome {
             return Ok(summary.downtime_us);
         }

@@ -22,15 +22,23 @@ use tokio::net::UnixListener;
 use tonic::Status;
 use tonic_prost::ProstCodec;
 
-use crate::{CSI_DRIVER, RUNTIME_CLASS};
+use crate::{CSI_DRIVER, RUNTIME_CLASS, binding, paths};
 use messages::{
-    Empty, GetPluginInfoResponse, NodeGetInfoResponse, NodePublishVolumeRequest, NodeUnpublishVolumeRequest,
-    PluginInfo, RegistrationStatus,
+    Empty, GetPluginInfoResponse, NodeGetCapabilitiesResponse, NodeGetInfoResponse, NodeGetVolumeStatsRequest,
+    NodeGetVolumeStatsResponse, NodePublishVolumeRequest, NodeServiceCapability, NodeUnpublishVolumeRequest,
+    PluginInfo, RegistrationStatus, Rpc, VolumeUsage,
 };
 
 /// The socket in the kubelet's root. The kubelet sends its percent-encoded path as the HTTP/2 `:authority`, which `h2`
 /// accepts only as the user information before an `@`.
 const SOCKET: &str = "plugins_registry/volumes@migd.internal.sock";
+
+/// The parameter of a StorageClass, and the attribute of its volumes, with the interval of their standby copies.
+pub const STANDBY_INTERVAL: &str = "standbyInterval";
+/// The file in a published directory that passes it to the runtime.
+pub const STANDBY_FILE: &str = ".migd-standby-interval";
+/// The file in a published directory that the runtime makes unreadable. A backup's error shows its name.
+pub const UNREADABLE_FILE: &str = "THE-DATA-IS-NOT-HERE--USE-migd-volume-export";
 
 /// Registers with the kubelet, and serves it.
 ///
@@ -77,9 +85,17 @@ impl Plugin {
                 let info = GetPluginInfoResponse { name, vendor_version: env!("CARGO_PKG_VERSION").into() };
                 unary(request, |Empty {}| async { Ok(info) }).await
             }
-            "/csi.v1.Identity/Probe"
-            | "/csi.v1.Identity/GetPluginCapabilities"
-            | "/csi.v1.Node/NodeGetCapabilities" => unary(request, |Empty {}| async { Ok(Empty {}) }).await,
+            "/csi.v1.Identity/Probe" | "/csi.v1.Identity/GetPluginCapabilities" => {
+                unary(request, |Empty {}| async { Ok(Empty {}) }).await
+            }
+            "/csi.v1.Node/NodeGetCapabilities" => {
+                let capabilities = vec![NodeServiceCapability { rpc: Rpc::GET_VOLUME_STATS }];
+                unary(request, |Empty {}| async { Ok(NodeGetCapabilitiesResponse { capabilities }) }).await
+            }
+            "/csi.v1.Node/NodeGetVolumeStats" => {
+                let failed = |error: anyhow::Error| Status::unavailable(error.to_string());
+                unary(request, |volume| async move { self.measure(volume).await.map_err(failed) }).await
+            }
             "/csi.v1.Node/NodeGetInfo" => {
                 let info = NodeGetInfoResponse { node_id: self.node.clone() };
                 unary(request, |Empty {}| async { Ok(info) }).await
@@ -112,13 +128,38 @@ impl Plugin {
             }
             Err(error) => return Err(Status::unavailable(format!("migd on node {}: {error}", self.node))),
         }
-        ignore(ErrorKind::AlreadyExists, tokio::fs::create_dir(target_path).await)?;
+        ignore(ErrorKind::AlreadyExists, tokio::fs::create_dir(&target_path).await)?;
+        if let Some(interval) = volume_context.get(STANDBY_INTERVAL) {
+            tokio::fs::write(Path::new(&target_path).join(STANDBY_FILE), interval).await?;
+        }
         Ok(Empty {})
+    }
+
+    /// Only the job's node has figures, so that they aren't counted twice.
+    async fn measure(&self, request: NodeGetVolumeStatsRequest) -> anyhow::Result<NodeGetVolumeStatsResponse> {
+        let list = request::Volumes::new(VolumeRequest::List { volume: Some(request.volume_id) });
+        let user =
+            self.daemon.call(&list).await?.volumes.pop().and_then(|it| it.job).context("no job has the volume")?;
+        let job = binding::describe(&self.daemon, &user).await?.filter(|job| job.node == self.node);
+        let first =
+            job.and_then(|job| job.pid).with_context(|| format!("job {user} doesn't run on node {}", self.node))?;
+        let name = request.volume_path.rsplit('/').nth(1).context("the path isn't that of a published directory")?;
+        let found = rustix::fs::statvfs(paths::in_job(first, &paths::claim_target(name)))?;
+        let usage =
+            |unit, [available, total, free]: [u64; 3]| VolumeUsage { available, total, used: total - free, unit };
+        let bytes = [found.f_bavail, found.f_blocks, found.f_bfree].map(|blocks| blocks * found.f_frsize);
+        let inodes = [found.f_ffree, found.f_files, found.f_ffree];
+        Ok(NodeGetVolumeStatsResponse {
+            usage: vec![usage(VolumeUsage::BYTES, bytes), usage(VolumeUsage::INODES, inodes)],
+        })
     }
 }
 
 /// For each `subPath`, the kubelet has created a directory in the published one.
 async fn unpublish(request: NodeUnpublishVolumeRequest) -> Result<Empty, Status> {
+    // Removing the file then unmounts it on the node too. A pod that has never started has none.
+    let _ =
+        nix::mount::umount2(&Path::new(&request.target_path).join(UNREADABLE_FILE), nix::mount::MntFlags::MNT_DETACH);
     ignore(ErrorKind::NotFound, tokio::fs::remove_dir_all(request.target_path).await)?;
     Ok(Empty {})
 }

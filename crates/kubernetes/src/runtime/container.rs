@@ -9,18 +9,21 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use api::added_containers::{ContainerAction, ContainerState, ContainerStatus, join_path};
 use api::exec::ExecRequest;
-use api::{AttachEvent, AttachInput, ClientError, JobEntry, JobState, LifecycleRequest, StopOptions, request};
+use api::{
+    AttachEvent, AttachInput, ClientError, JobEntry, JobState, LifecycleRequest, StopOptions, TcpEngine, request,
+};
 use nix::libc::SIGKILL;
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
+use super::claims;
 use super::definition::Translation;
 use super::pod::{POLL_INTERVAL, Pod, View, explain, is_transient};
 use super::stdio::{Input, Outputs};
-use super::volumes::message_file;
+use super::volumes::{fill_image_volumes, message_file};
 
 /// The kubelet reads no more of a termination message.
 const MESSAGE_BYTES_MAX: u64 = 4096;
@@ -240,7 +243,14 @@ impl Container {
                 pod.daemon.call(&request::Remove::new(pod.job.clone())).await?;
             }
             definition.network.policy = super::policy::of_pod(&pod.identity.uid).await?;
-            let job = pod.create_job(definition).await?;
+            definition.standby = claims::standby(&pod.volumes)?;
+            let job = match pod.create_job(definition).await {
+                Ok(job) => job,
+                Err(error) => {
+                    let obstacle = claims::obstacle(&pod.daemon, &pod.volumes, &pod.job).await;
+                    return Err(obstacle.map_or(error.into(), anyhow::Error::msg));
+                }
+            };
             if let Err(error) =
                 job.pid.context("the pause container has exited").and_then(|it| pod.volumes.initialize(it))
             {
@@ -249,6 +259,13 @@ impl Container {
             }
             return Ok(job.id);
         };
+        let can_filter = definition.container.iter().flat_map(|it| it.capabilities).any(|it| it.contains("NET_ADMIN"));
+        ensure!(
+            !can_filter || job.service.tcp == Some(TcpEngine::Kernel),
+            "{} has NET_ADMIN, but its netfilter rules would not apply to the pod's TCP; create a new pod that has this \
+             capability from the start",
+            self.label()
+        );
         if self.status_in(job).is_some() {
             pod.request(LifecycleRequest::Container(name.clone(), ContainerAction::Remove)).await?;
         }
@@ -256,6 +273,9 @@ impl Container {
             let path = message_file(first, name);
             path.parent().map_or(Ok(()), fs::create_dir_all)?;
             File::create(path)?.set_permissions(Permissions::from_mode(0o666))?;
+        }
+        if let Some(first) = pod.local_pid(job) {
+            fill_image_volumes(first, name, &self.translation.image_volumes).await?;
         }
         pod.request(LifecycleRequest::AddContainer(Box::new(definition))).await?;
         Ok(job.id.clone())

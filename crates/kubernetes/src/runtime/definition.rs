@@ -8,19 +8,20 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, anyhow, ensure};
 use api::{
     Bind, Capabilities, ContainerFile, ContainerOptions, ImageRef, JobDefinition, Limits, Mount, RequestedSource,
-    RunRequest, Seccomp,
+    RunRequest, Seccomp, TcpEngine,
 };
 use oci_spec::runtime::{Linux, LinuxNamespaceType, LinuxResources, Process, Spec};
 
 use super::pod::Pod;
-use super::volumes::Replacement;
+use super::volumes::{Replacement, image_volume};
 use crate::binding::{Binding, POD_LABEL};
 
 /// The mounts that every container of migd has.
 const BUILT_IN: [&str; 7] = ["/proc", "/sys", "/sys/fs/cgroup", "/dev", "/dev/pts", "/dev/mqueue", "/dev/shm"];
 /// The files that containerd and the kubelet generate. They are copied into the writable layer.
 const GENERATED: [&str; 3] = ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf"];
-/// Part of the path of the directories that containerd makes for an image's `VOLUME`s. The writable layer serves for them.
+/// Part of the path of the directories that containerd makes for an image's `VOLUME`s. The writable layer serves for them,
+/// unless it is read-only.
 const IMAGE_VOLUMES: &str = "/io.containerd.grpc.v1.cri/containers/";
 /// containerd applies this profile on nodes with AppArmor, without the pod asking for it.
 const DEFAULT_APPARMOR: &str = "cri-containerd.apparmor.d";
@@ -33,6 +34,8 @@ pub struct Translation {
     pub projections: BTreeMap<String, Bind>,
     /// The kubelet's file for the termination message.
     pub message_file: Option<PathBuf>,
+    /// containerd's directories with the initial files of the `VOLUME`s that need a mount.
+    pub image_volumes: Vec<PathBuf>,
 }
 
 /// The pod's job, with the sandbox's pause container as its first.
@@ -44,6 +47,7 @@ pub fn of_sandbox(pod: &Pod, spec: &Spec, image: ImageRef) -> anyhow::Result<Tra
     ensure!(namespace(linux, LinuxNamespaceType::User).is_none(), "migd doesn't support `hostUsers: false`");
     let mut job = common(spec, &pod.job, image)?;
     job.request.address = Some(pod.job.clone());
+    job.tcp = pod.identity.settings.iter().any(|it| it.needs_kernel_tcp).then_some(TcpEngine::Kernel);
     job.storage.mounts.extend(pod.volumes.of_first_container());
     job.labels = Binding { holder: pod.identity.uid.clone(), observers: [].into() }.labels();
     job.labels.insert(POD_LABEL.to_owned(), pod.identity.name.clone());
@@ -51,7 +55,7 @@ pub fn of_sandbox(pod: &Pod, spec: &Spec, image: ImageRef) -> anyhow::Result<Tra
     job.sysctls = sysctls.collect::<Result<_, String>>().map_err(anyhow::Error::msg)?;
     let hostname = spec.hostname().as_ref().map(|name| name.parse()).transpose();
     job.container.get_or_insert_default().hostname = hostname.map_err(anyhow::Error::msg)?;
-    Ok(Translation { definition: job, projections: BTreeMap::new(), message_file: None })
+    Ok(Translation { definition: job, projections: BTreeMap::new(), message_file: None, image_volumes: Vec::new() })
 }
 
 /// The container with this name, for adding it to the pod's job.
@@ -63,7 +67,8 @@ pub fn of_container(pod: &Pod, spec: &Spec, name: &str, image: ImageRef) -> anyh
     ensure!(is_masked, "migd supports neither privileged containers nor `procMount: Unmasked`");
     let mut definition = common(spec, name, image)?;
     definition.request.isolation.limits = linux.resources().as_ref().map(limits).unwrap_or_default();
-    let mut own = Translation { definition, projections: BTreeMap::new(), message_file: None };
+    let mut own =
+        Translation { definition, projections: BTreeMap::new(), message_file: None, image_volumes: Vec::new() };
     for mount in spec.mounts().iter().flatten() {
         let target = mount.destination().to_string_lossy();
         own.add(pod, mount, &target).with_context(|| format!("can't mount {target}"))?;
@@ -94,7 +99,16 @@ impl Translation {
     fn add(&mut self, pod: &Pod, mount: &oci_spec::runtime::Mount, target: &str) -> anyhow::Result<()> {
         let has = |option: &str| mount.options().iter().flatten().any(|own| own == option);
         let source = mount.source().as_deref().unwrap_or(Path::new(""));
-        if BUILT_IN.contains(&target) || source.to_string_lossy().contains(IMAGE_VOLUMES) {
+        if BUILT_IN.contains(&target.trim_end_matches('/')) {
+            return Ok(());
+        }
+        if source.to_string_lossy().contains(IMAGE_VOLUMES) {
+            let JobDefinition { request, storage, .. } = &mut self.definition;
+            if storage.mounts.iter().any(|mount| mount.is_root() && mount.read_only) {
+                let name = request.name.as_deref().unwrap_or_default();
+                storage.mounts.push(Mount::new(image_volume(name, self.image_volumes.len()), target));
+                self.image_volumes.push(source.to_owned());
+            }
             return Ok(());
         }
         ensure!(!has("rshared") && !has("rslave"), "migd doesn't support mountPropagation");
@@ -133,6 +147,7 @@ fn common(spec: &Spec, name: &str, image: ImageRef) -> anyhow::Result<JobDefinit
     (options.entrypoint, options.env) = (process.args().clone(), environment(process));
     options.workdir = Some(process.cwd().to_string_lossy().into_owned());
     options.user = Some(format!("{}:{}", user.uid(), user.gid()));
+    options.oom_score_adjust = process.oom_score_adj();
     options.groups = Some(user.additional_gids().clone().unwrap_or_default());
     let bounding = process.capabilities().iter().flat_map(|all| all.bounding().iter().flatten());
     options.capabilities = Some(convert::<Capabilities>(Vec::from_iter(bounding))?);

@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use api::exec::{ExecCommand, ExecEvent, ExecInput, ExecRequest, WindowSize};
 use api::{Connection, Output, Stream, request};
 use oci_spec::runtime::Process;
@@ -17,6 +17,7 @@ use super::definition::environment;
 use super::pod::{POLL_INTERVAL, explain};
 use super::stdio::{Input, Outputs};
 use crate::hooks::{self, Action, Moment};
+use crate::startup_probes::{self, Check};
 
 /// How long a command waits for a daemon that is down. The job keeps it for longer.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,10 +32,20 @@ pub struct Controls {
 /// A command that has started.
 #[derive(Debug)]
 pub enum Started {
-    /// A hook whose container isn't really starting or stopping.
+    /// A hook or startup probe whose container isn't really starting or stopping.
     Skipped,
-    Request(Arc<Container>, u16, String),
+    Request(Arc<Container>, Request),
     Command(Arc<Container>, Command),
+}
+
+/// A connection to a port of the pod.
+#[derive(Debug)]
+pub struct Request {
+    port: u16,
+    /// The path and the headers of a GET request.
+    get: Option<(String, Vec<String>)>,
+    /// Like the kubelet, a hook accepts any response.
+    is_probe: bool,
 }
 
 /// A command in the job.
@@ -48,19 +59,20 @@ pub struct Command {
 /// Starts a command.
 pub async fn start(container: Arc<Container>, process: &Process, has_input: bool) -> anyhow::Result<Started> {
     let mut argv = process.args().clone().unwrap_or_default();
-    if let Some((moment, action)) = hooks::decode(&argv) {
+    let hook = hooks::decode(&argv).map(|(moment, action)| (moment, Check::Act(action)));
+    let is_probe = hook.is_none();
+    if let Some((moment, check)) = hook.or_else(|| Some((Moment::PostStart, startup_probes::decode(&argv)?))) {
         let is_due = match moment {
             Moment::PostStart => is_launched(&container).await,
             Moment::PreStop => container.pod.view().await?.is_holder,
         };
-        argv = match action {
+        argv = match check {
             _ if !is_due => return Ok(Started::Skipped),
-            Action::Exec(argv) => argv,
-            Action::HttpGet { port, path, headers } => {
-                let headers = String::from_iter(headers.iter().map(|header| format!("{header}\r\n")));
-                let text = format!("GET /{} HTTP/1.0\r\n{headers}\r\n", path.trim_start_matches('/'));
-                return Ok(Started::Request(container, port, text));
+            Check::Act(Action::Exec(argv)) => argv,
+            Check::Act(Action::HttpGet { port, path, headers }) => {
+                return Ok(Started::Request(container, Request { port, get: Some((path, headers)), is_probe }));
             }
+            Check::Connect(port) => return Ok(Started::Request(container, Request { port, get: None, is_probe })),
         };
     }
     let mut command = ExecCommand::new(argv);
@@ -86,8 +98,8 @@ impl Started {
     pub async fn finish(self, input: Input, mut outputs: Outputs, mut controls: watch::Receiver<Controls>) -> u32 {
         let result = match self {
             Started::Skipped => Ok(0),
-            Started::Request(container, port, text) => tokio::select! {
-                sent = get(&container, port, &text) => sent.map(|()| 0),
+            Started::Request(container, request) => tokio::select! {
+                sent = request.send(&container) => sent.map(|()| 0),
                 _ = controls.changed() => Ok(KILLED),
             },
             Started::Command(container, command) => command.follow(&container, input, &mut outputs, controls).await,
@@ -101,12 +113,24 @@ impl Started {
     }
 }
 
-/// Like the kubelet, this accepts any response.
-async fn get(container: &Container, port: u16, request: &str) -> anyhow::Result<()> {
-    let job = container.pod.view().await?.job.context("the pod's job is gone")?;
-    let mut stream = TcpStream::connect((job.address, port)).await?;
-    stream.write_all(request.as_bytes()).await?;
-    Ok(stream.read_u8().await.map(drop)?)
+impl Request {
+    async fn send(self, container: &Container) -> anyhow::Result<()> {
+        let job = container.pod.view().await?.job.context("the pod's job is gone")?;
+        let mut stream = TcpStream::connect((job.address, self.port)).await?;
+        let Some((path, mut headers)) = self.get else { return Ok(()) };
+        for (name, value) in [("Host:", stream.peer_addr()?.to_string()), ("Connection:", "close".to_owned())] {
+            if !headers.iter().any(|own| own.to_lowercase().starts_with(&name.to_lowercase())) {
+                headers.push(format!("{name} {value}"));
+            }
+        }
+        let text = format!("GET /{} HTTP/1.1\r\n{}\r\n\r\n", path.trim_start_matches('/'), headers.join("\r\n"));
+        stream.write_all(text.as_bytes()).await?;
+        let mut status = *b"HTTP/1.1 200";
+        stream.read_exact(&mut status).await?;
+        let is_good = matches!(status, [.., b'2' | b'3', _, _]);
+        ensure!(is_good || !self.is_probe, "the response was {}", status.escape_ascii());
+        Ok(())
+    }
 }
 
 async fn open(container: &Container, selector: &str, request: ExecRequest) -> anyhow::Result<Connection> {

@@ -12,10 +12,12 @@
 //! | `exec` | further commands and hooks |
 //! | `definition` | translates an OCI specification |
 //! | `volumes` | the kubelet's volumes, and what stands for them in the job |
+//! | `claims` | the standby copies of claims, and why one is unavailable |
 //! | `policy` | waits for the pod's network policy |
 //! | `image` | lends containerd's layers to the daemon |
 //! | `stdio`, `events`, `stats`, `forward` | containerd's FIFOs, its events, statistics and port forwarding |
 
+mod claims;
 mod cni;
 mod container;
 mod definition;

@@ -14,6 +14,7 @@ use tokio::sync::Mutex;
 use super::volumes::Volumes;
 use crate::binding::{self, Binding, FINISHED_ANNOTATION, JOB_ANNOTATION, OBSERVER_ANNOTATION, Role};
 use crate::paths::NodeSettings;
+use crate::pod_settings::{self, PodSettings};
 
 /// How often the shim asks for a job that it waits for.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -30,6 +31,7 @@ pub struct Identity {
     pub only_observes: bool,
     /// The exit codes of the containers that finished before it continued the job.
     pub finished: BTreeMap<String, u32>,
+    pub settings: Option<PodSettings>,
 }
 
 impl Identity {
@@ -38,7 +40,9 @@ impl Identity {
         // The controller couldn't tell when to remove its job.
         ensure!(binding::creator_of(&binding::job_name(uid)).is_some(), "static pod {name} can't run under migd");
         let finished = notes.get(FINISHED_ANNOTATION).map(|json| serde_json::from_str(json)).transpose();
+        let settings = notes.get(pod_settings::ANNOTATION).map(|json| serde_json::from_str(json)).transpose();
         Ok(Identity {
+            settings: settings.with_context(|| format!("pod {name} has an invalid {}", pod_settings::ANNOTATION))?,
             finished: finished
                 .with_context(|| format!("pod {name} has an invalid {FINISHED_ANNOTATION}"))?
                 .unwrap_or_default(),
@@ -96,7 +100,7 @@ impl Pod {
         let settings = NodeSettings::read()?;
         let daemon = Client::new(settings.socket);
         let (node, job) = (daemon.call(&request::Status::new()).await?.node, identity.find_job(&daemon).await?);
-        let volumes = Volumes::find(&settings.kubelet_root, &identity.uid, &job)?;
+        let volumes = Volumes::find(&settings.kubelet_root, &identity.uid, &job, identity.settings.as_ref())?;
         let (changes, was_holder, has_created_job) = Default::default();
         Ok(Pod { identity, daemon, node, job, volumes, changes, was_holder, has_created_job })
     }
@@ -105,7 +109,7 @@ impl Pod {
     pub async fn view(&self) -> Result<View, ClientError> {
         let job = binding::describe(&self.daemon, &self.job).await?;
         let is_holder = match &job {
-            Some(job) => self.identity.role_in(job) == Some(Role::Holder),
+            Some(job) => controls(job, &self.identity.uid, &self.node),
             None => !self.identity.only_observes,
         };
         self.was_holder.store(is_holder, Ordering::Relaxed);
@@ -150,6 +154,13 @@ impl Pod {
     }
 }
 
+/// Whether the pod with this UID on this node controls a job. A holder whose job has migrated is about to be replaced, so
+/// its deletion must not stop the job. The controller does that if no pod takes over.
+pub fn controls(job: &JobEntry, pod_uid: &str, node: &str) -> bool {
+    let has_left = job.node != node && job.state == JobState::Running;
+    Binding::of(&job.service.labels).is_some_and(|it| it.holder == pod_uid && (!has_left || it.observers.is_empty()))
+}
+
 /// Whether a request may succeed later: the job is migrating, or a daemon is restarting.
 pub fn is_transient(error: &ClientError) -> bool {
     match error {
@@ -161,6 +172,9 @@ pub fn is_transient(error: &ClientError) -> bool {
 /// An error with its remedy, in one line for the pod's events.
 pub fn explain(error: &anyhow::Error) -> String {
     match error.downcast_ref() {
+        Some(ClientError::Api(ApiError { hint: Some(hint), .. })) if hint.contains("migd ") => {
+            format!("{error:#}; {hint} (to run migd: kubectl -n migd-system exec daemonset/migd-agent -- migd ...)")
+        }
         Some(ClientError::Api(ApiError { hint: Some(hint), .. })) => format!("{error:#}; {hint}"),
         _ => format!("{error:#}"),
     }

@@ -27,10 +27,10 @@ use super::container::{Container, Exit, KILLED, Phase};
 use super::events::Events;
 use super::exec::{self, Controls};
 use super::image::Containerd;
-use super::pod::{Identity, Pod, View, explain};
+use super::pod::{Identity, Pod, View, controls, explain};
 use super::volumes::Volumes;
-use super::{definition, forward, stats, stdio};
-use crate::binding::{self, Binding};
+use super::{claims, definition, forward, stats, stdio};
+use crate::binding;
 use crate::paths::NodeSettings;
 
 /// A file in the sandbox's bundle with the names of its job and its pod, until the sandbox has exited.
@@ -71,7 +71,8 @@ impl Shim for Launcher {
             Volumes::unmount_shared(job);
             let daemon = Client::new(NodeSettings::read().unwrap_or_default().socket);
             if let Ok(Some(job)) = binding::describe(&daemon, job).await
-                && Binding::of(&job.service.labels).is_some_and(|binding| binding.holder == pod)
+                && let Ok(status) = daemon.call(&request::Status::new()).await
+                && controls(&job, pod, &status.node)
             {
                 // Otherwise the pod's next sandbox or the controller does that.
                 let _ = daemon.call(&request::Kill::new(job.base.id, nix::libc::SIGKILL)).await;
@@ -157,6 +158,7 @@ impl Service {
         if name.is_none() {
             std::fs::write(bundle.join(RUNNING_FILE), format!("{} {}", pod.job, pod.identity.uid))?;
             pod.volumes.mount_shared()?;
+            pod.volumes.claims().try_for_each(|(_, published)| claims::forbid_backups(published))?;
             let network = spec.linux().as_ref().and_then(|it| definition::namespace(it, LinuxNamespaceType::Network)?);
             let forwarding = forward::serve(Arc::clone(&pod), network.context("it has no network")?.to_owned());
             tokio::spawn(async { forwarding.await.inspect_err(|error| log::warn!("can't forward ports: {error:#}")) });

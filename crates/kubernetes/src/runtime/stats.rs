@@ -1,20 +1,26 @@
-//! A container's statistics, from its own view of its cgroup. What that lacks is summed up over its processes.
+//! A container's statistics, from its cgroup. What that lacks is summed up over its processes.
+//!
+//! Nothing is read through the container's root, where the container could put any file.
 
 use std::collections::HashMap;
 use std::fs;
+use std::path::Path;
 
 use containerd_shim::protos::cgroups_v2::metrics::Metrics;
 
+/// Where nodes have the unified hierarchy.
+const CGROUP_ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 /// The unit of the times in proc_pid_stat(5).
 const TICK_USEC: u64 = 10_000;
 
 /// The statistics of the container with this main process.
 pub fn read(pid: i32) -> Metrics {
     // Without cgroups for its jobs, a daemon leaves them in its own.
-    let has_cgroup = fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| groups.contains("/jobs/"));
+    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    let cgroup = groups.lines().find_map(|line| line.strip_prefix("0::")).filter(|path| path.contains("/jobs/"));
     let read = |file: &str| {
-        let text = fs::read_to_string(format!("/proc/{pid}/root/sys/fs/cgroup/{file}"));
-        text.ok().filter(|_| has_cgroup).unwrap_or_default()
+        let read_in = |root| fs::read_to_string(format!("{root}{}/{file}", cgroup?)).ok();
+        CGROUP_ROOTS.into_iter().find_map(read_in).unwrap_or_default()
     };
     let number = |file| read(file).trim().parse().ok();
     let (cpu, memory) = (read("cpu.stat"), read("memory.stat"));
@@ -38,8 +44,10 @@ pub fn read(pid: i32) -> Metrics {
 
 /// Sums up a figure in one file of each of the container's processes.
 fn sum(main: i32, file: &str, figure: impl Fn(&str) -> u64) -> u64 {
-    let entries = fs::read_dir(format!("/proc/{main}/root/proc")).into_iter().flatten().flatten();
-    let processes = entries.filter(|entry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit));
+    let namespace = |process: &Path| fs::read_link(process.join("ns/pid")).ok();
+    let Some(own) = namespace(Path::new(&format!("/proc/{main}"))) else { return 0 };
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let processes = entries.filter(|entry| namespace(&entry.path()).as_ref() == Some(&own));
     processes.filter_map(|process| fs::read_to_string(process.path().join(file)).ok()).map(|text| figure(&text)).sum()
 }
 

@@ -4,6 +4,7 @@
 //! | volume | in the job |
 //! | --- | --- |
 //! | emptyDir, termination message | a part of the pod's managed volume |
+//! | emptyDir with `medium: Memory` | a part of a tmpfs of the first container |
 //! | claim of migd's driver | its managed volume |
 //! | ConfigMap, Secret, projected, downward API | a read-only bind, whose origin follows the holder and whose copies are in memory |
 //! | any other | a bind of shared storage, which every node mounts at the same path |
@@ -19,10 +20,14 @@ use api::{Alias, Bind, Mount, RequestedSource};
 use nix::mount::{MntFlags, MsFlags};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
+use crate::paths::{claim_target, in_job};
+use crate::pod_settings::PodSettings;
 use crate::{CSI_DRIVER, paths};
 
 /// Where the first container has the pod's managed volume.
 const OWN: &str = "/pod";
+/// The directory of a tmpfs that containers see. They can't have its root.
+const MEMORY_PART: &str = "files";
 /// The size of `/dev/shm` under containerd.
 const SHM_BYTES: u64 = 64 << 20;
 const SET_GROUP_ID: u32 = 0o2000;
@@ -35,6 +40,7 @@ pub struct Volumes {
     job: String,
     /// By the names of their directories.
     all: BTreeMap<String, Volume>,
+    shm_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -46,6 +52,7 @@ struct Volume {
 #[derive(Debug, PartialEq, Eq)]
 enum Kind {
     EmptyDir,
+    Memory,
     /// With the name of the managed volume.
     Claim(String),
     Projected,
@@ -64,7 +71,12 @@ pub enum Replacement {
 }
 
 impl Volumes {
-    pub fn find(kubelet_root: &Path, pod_uid: &str, job: &str) -> anyhow::Result<Volumes> {
+    pub fn find(
+        kubelet_root: &Path,
+        pod_uid: &str,
+        job: &str,
+        settings: Option<&PodSettings>,
+    ) -> anyhow::Result<Volumes> {
         let directory = kubelet_root.join("pods").join(pod_uid);
         let directory = directory.canonicalize().with_context(|| {
             format!("the kubelet has no {}; give its --root-dir to migd's chart", directory.display())
@@ -75,6 +87,7 @@ impl Volumes {
                 let (name, mount) = (file_name(&path).to_owned(), path.join("mount"));
                 let (path, kind) = match file_name(&plugin).trim_start_matches("kubernetes.io~") {
                     "empty-dir" if name.starts_with("wrapped_") => continue,
+                    "empty-dir" if settings.is_some_and(|it| it.in_memory.contains(&name)) => (path, Kind::Memory),
                     "empty-dir" => (path, Kind::EmptyDir),
                     "configmap" | "secret" | "projected" | "downward-api" => (path, Kind::Projected),
                     "csi" => (mount, own_handle(&path)?.map_or(Kind::Shared, Kind::Claim)),
@@ -83,37 +96,54 @@ impl Volumes {
                 all.insert(name, Volume { path, kind });
             }
         }
-        Ok(Volumes { directory, job: job.to_owned(), all })
+        // A container can't size `/dev/shm`. Without settings, any emptyDir may be meant for it.
+        let is_shm = |(name, volume): &(&String, &Volume)| {
+            settings.map_or(volume.kind == Kind::EmptyDir, |it| it.shm.as_ref() == Some(name))
+        };
+        let shm_bytes =
+            all.iter().filter(is_shm).filter_map(|(_, it)| tmpfs_bytes(&it.path)).max().unwrap_or(SHM_BYTES);
+        Ok(Volumes { directory, job: job.to_owned(), all, shm_bytes })
+    }
+
+    /// The managed volume and the published directory of each claim.
+    pub fn claims(&self) -> impl Iterator<Item = (&str, &Path)> {
+        self.all
+            .values()
+            .filter_map(|it| if let Kind::Claim(handle) = &it.kind { Some((&**handle, &*it.path)) } else { None })
     }
 
     /// The mounts of the job's first container, which keep the volumes with the job while no other container runs.
     pub fn of_first_container(&self) -> Vec<Mount<RequestedSource>> {
         let managed =
             |name: &str, target| Mount::new(RequestedSource::Managed { name: name.into(), no_copy: true }, target);
-        let claims = self.all.iter().filter_map(|(name, volume)| match &volume.kind {
+        let tmpfs = |target, size_bytes| {
+            let mut mount = Mount::new(RequestedSource::Tmpfs, target);
+            mount.tmpfs.size_bytes = size_bytes;
+            mount
+        };
+        let named = self.all.iter().filter_map(|(name, volume)| match &volume.kind {
             Kind::Claim(handle) => Some(managed(handle, claim_target(name))),
+            Kind::Memory => Some(tmpfs(memory_target(name), tmpfs_bytes(&volume.path))),
             _ => None,
         });
-        // A container can't size `/dev/shm`, and the sandbox doesn't say which emptyDir is meant for it.
-        let in_memory = self.all.values().filter(|it| it.kind == Kind::EmptyDir).filter_map(|it| statfs(&it.path).ok());
-        let sizes = in_memory.filter(|it| it.filesystem_type() == TMPFS_MAGIC);
-        let mut shm = Mount::new(RequestedSource::Tmpfs, "/dev/shm");
-        shm.tmpfs.size_bytes = sizes.map(|it| it.blocks() * it.block_size().unsigned_abs()).max().or(Some(SHM_BYTES));
+        let mut shm = tmpfs("/dev/shm".to_owned(), Some(self.shm_bytes));
         shm.tmpfs.no_exec = true;
-        claims.chain([managed(&self.job, OWN.to_owned()), shm]).collect()
+        named.chain([managed(&self.job, OWN.to_owned()), shm]).collect()
     }
 
     /// Gives the volumes of a new job the group and the mode that the kubelet has given their stand-ins. `first` is
     /// the PID of its first container. No other one runs yet, so no link can change meanwhile.
     pub fn initialize(&self, first: i32) -> anyhow::Result<()> {
         for (name, volume) in &self.all {
+            let create = |path: String| {
+                let (model, path) = (volume.path.metadata()?, in_job(first, &path));
+                fs::create_dir_all(&path)?;
+                lchown(&path, Some(model.uid()), Some(model.gid()))?;
+                fs::set_permissions(path, model.permissions())
+            };
             let initialize = || match volume.kind {
-                Kind::EmptyDir => {
-                    let (model, path) = (volume.path.metadata()?, in_job(first, &format!("{OWN}/volumes/{name}")));
-                    fs::create_dir_all(&path)?;
-                    lchown(&path, Some(model.uid()), Some(model.gid()))?;
-                    fs::set_permissions(path, model.permissions())
-                }
+                Kind::EmptyDir => create(format!("{OWN}/volumes/{name}")),
+                Kind::Memory => create(format!("{}/{MEMORY_PART}", memory_target(name))),
                 Kind::Claim(_) => apply_group(&in_job(first, &claim_target(name)), &volume.path.metadata()?),
                 Kind::Projected | Kind::Shared => Ok(()),
             };
@@ -157,6 +187,7 @@ impl Volumes {
         let bind = |path: &Path| Bind::new(node, &path.to_string_lossy(), source.is_file());
         Ok(match volume.kind {
             Kind::EmptyDir => Replacement::Mount(alias(OWN, &format!("volumes/{name}/{}", part()?))),
+            Kind::Memory => Replacement::Mount(alias(&memory_target(name), MEMORY_PART)),
             Kind::Claim(_) => Replacement::Mount(alias(&claim_target(name), &part()?)),
             Kind::Projected => {
                 ensure!(is_read_only, "volume {name} can only be mounted read-only");
@@ -187,16 +218,38 @@ fn message_path(container: &str) -> String {
     format!("messages/{container}")
 }
 
-fn claim_target(name: &str) -> String {
-    format!("/claims/{name}")
+/// The source of a container's `VOLUME` with this index.
+pub fn image_volume(container: &str, index: usize) -> RequestedSource {
+    alias(OWN, &format!("images/{container}/{index}"))
+}
+
+/// Gives the [`image_volume`]s of a container that doesn't run their initial files.
+pub async fn fill_image_volumes(first: i32, container: &str, models: &[PathBuf]) -> anyhow::Result<()> {
+    let directory = in_job(first, &format!("{OWN}/images/{container}"));
+    if directory.exists() {
+        tokio::fs::remove_dir_all(&directory).await?;
+    }
+    for (index, model) in models.iter().enumerate() {
+        fs::create_dir_all(&directory)?;
+        let mut command = std::process::Command::new("cp");
+        command.arg("-a").arg(model).arg(directory.join(index.to_string()));
+        let output = tokio::task::spawn_blocking(move || command.output()).await??;
+        ensure!(output.status.success(), "can't fill a VOLUME: {}", String::from_utf8_lossy(&output.stderr));
+    }
+    Ok(())
+}
+
+fn memory_target(name: &str) -> String {
+    format!("/memory/{name}")
+}
+
+fn tmpfs_bytes(path: &Path) -> Option<u64> {
+    let found = statfs(path).ok().filter(|found| found.filesystem_type() == TMPFS_MAGIC)?;
+    Some(found.blocks() * found.block_size().unsigned_abs())
 }
 
 fn shared_directory(job: &str) -> PathBuf {
     Path::new(paths::RUN).join("shared").join(job)
-}
-
-fn in_job(first: i32, path: &str) -> PathBuf {
-    format!("/proc/{first}/root{path}").into()
 }
 
 fn alias(of: &str, path: &str) -> RequestedSource {
@@ -281,7 +334,7 @@ mod tests {
         }
         fs::write(volume("csi/pv/vol_data.json"), format!(r#"{{"driverName": "{CSI_DRIVER}", "volumeHandle": "db"}}"#))
             .unwrap();
-        let volumes = Volumes::find(root.path(), "uid", "job").unwrap();
+        let volumes = Volumes::find(root.path(), "uid", "job", None).unwrap();
         let replace = |path| volumes.replace("a", &volume(path), true).unwrap();
         assert_eq!(replace("empty-dir/cache"), Replacement::Mount(alias("/pod", "volumes/cache")));
         assert_eq!(replace("csi/pv/mount"), Replacement::Mount(alias("/claims/pv", "")));

@@ -1,87 +1,224 @@
+# Generated from crates/kubernetes/src/controller/resource.rs by `make reference`.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
   name: podmigrations.migd.internal
 spec:
   group: migd.internal
+  names:
+    kind: PodMigration
+    plural: podmigrations
+    shortNames:
+    - pm
+    singular: podmigration
   scope: Namespaced
-  names: {kind: PodMigration, plural: podmigrations, singular: podmigration, shortNames: [pm]}
   versions:
-    - name: v1alpha1
-      served: true
-      storage: true
-      subresources: {status: {}}
-      additionalPrinterColumns:
-        - {name: Pod, type: string, jsonPath: .spec.podName}
-        - {name: Phase, type: string, jsonPath: .status.phase}
-        - {name: From, type: string, jsonPath: .status.sourceNode}
-        - {name: To, type: string, jsonPath: .status.targetNode}
-        - {name: Downtime, type: string, jsonPath: .status.downtime}
-        - {name: Reason, type: string, jsonPath: .status.reason}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-        - {name: Result, type: string, jsonPath: .status.resultPodName, priority: 1}
-        - {name: Message, type: string, jsonPath: .status.message, priority: 1}
-      schema:
-        openAPIV3Schema:
-          description: Live-migrates a pod of the RuntimeClass migd. Deleting it before the phase Switching cancels that.
-          type: object
-          required: [spec]
-          properties:
-            spec:
-              type: object
-              required: [podName]
-              x-kubernetes-validations: [{rule: self == oldSelf, message: the spec is immutable}]
-              properties:
-                podName:
-                  description: The pod, in the same namespace.
-                  type: string
-                  pattern: ^[a-z0-9][-a-z0-9.]*$
-                  maxLength: 253
-                podUid:
-                  description: If set, another pod with that name is not migrated.
-                  type: string
-                targetNode:
-                  description: The node to migrate to. By default, the scheduler chooses.
-                  type: string
-                eviction:
-                  description: Whether an eviction created this object. If so, it is deleted an hour after its end.
-                  type: boolean
-            status:
-              type: object
-              properties:
-                phase:
-                  type: string
-                  enum: [Pending, Preparing, Migrating, Switching, Replacing, Finishing, Succeeded, Aborting, Failed]
-                since: {type: string, format: date-time, description: When the phase began.}
-                message: {type: string, description: "What the migration waits for, or why it failed."}
-                reason:
-                  description: Why it failed. Except with PodGone, the pod keeps running.
-                  type: string
-                  enum: [Obstacle, NoTarget, Interrupted, Cancelled, PodGone]
-                obstacles:
-                  description: Why migd refused or aborted the migration.
-                  type: array
-                  items:
-                    type: object
-                    required: [code, message]
-                    properties: {code: {type: string}, message: {type: string}, remedy: {type: string}}
-                downtime: {type: string, description: "How long the processes were paused, such as 12.3ms."}
-                resultPodName: {type: string, description: The pod that has the processes after a success.}
-                job: {type: string, description: The name of the pod's job in migd.}
-                sourceNode: {type: string}
-                targetNode: {type: string}
-                sourceUid: {type: string, description: The UID of the pod that is migrated.}
-                cloneName: {type: string, description: The name of its copy on the target.}
-                successorUid: {type: string, description: The UID of the new pod with its name.}
-                switched: {type: string, format: date-time, description: When the job's holder changed in this phase.}
-                workload:
-                  description: The owner reference of the pod's controller.
-                  type: object
-                  required: [apiVersion, kind, name, uid]
+  - additionalPrinterColumns:
+    - jsonPath: .spec.podName
+      name: Pod
+      type: string
+    - jsonPath: .status.phase
+      name: Phase
+      type: string
+    - jsonPath: .status.sourceNode
+      name: From
+      type: string
+    - jsonPath: .status.targetNode
+      name: To
+      type: string
+    - jsonPath: .status.downtime
+      name: Downtime
+      type: string
+    - jsonPath: .status.reason
+      name: Reason
+      type: string
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    - jsonPath: .status.resultPodName
+      name: Result
+      priority: 1
+      type: string
+    - jsonPath: .status.message
+      name: Message
+      priority: 1
+      type: string
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: >-
+          Live-migrates a pod of the RuntimeClass migd. Deleting it before the phase
+          Switching cancels that.
+        properties:
+          spec:
+            description: The request to migrate a pod.
+            properties:
+              eviction:
+                default: false
+                description: Whether an eviction created it. Only then is it deleted automatically.
+                type: boolean
+              podName:
+                description: The pod, in the same namespace.
+                maxLength: 253
+                pattern: ^[a-z0-9][-a-z0-9.]*$
+                type: string
+              podUid:
+                description: If set, another pod with that name is not migrated.
+                nullable: true
+                type: string
+              targetNode:
+                description: By default, the scheduler chooses.
+                nullable: true
+                type: string
+            required:
+            - podName
+            type: object
+            x-kubernetes-validations:
+            - message: the spec is immutable
+              rule: self == oldSelf
+          status:
+            description: >-
+              The progress of a migration. A new controller continues from this, the pods and
+              the job alone.
+            nullable: true
+            properties:
+              cloneName:
+                description: The name of its copy on the target.
+                nullable: true
+                type: string
+              conditions:
+                default: []
+                description: Progressing, Succeeded and Failed, which follow from the phase.
+                items:
+                  description: An aspect of a migration's state, as Kubernetes' own objects report it.
                   properties:
-                    apiVersion: {type: string}
-                    kind: {type: string}
-                    name: {type: string}
-                    uid: {type: string}
-                    controller: {type: boolean}
-                    blockOwnerDeletion: {type: boolean}
+                    lastTransitionTime:
+                      format: date-time
+                      type: string
+                    message:
+                      type: string
+                    reason:
+                      type: string
+                    status:
+                      description: True or False.
+                      type: string
+                    type:
+                      type: string
+                  required:
+                  - lastTransitionTime
+                  - message
+                  - reason
+                  - status
+                  - type
+                  type: object
+                type: array
+              downtime:
+                description: How long the processes were paused, such as `12.3ms`.
+                nullable: true
+                type: string
+              job:
+                description: The name of the pod's job in migd.
+                nullable: true
+                type: string
+              message:
+                description: What the migration waits for, or why it failed.
+                nullable: true
+                type: string
+              obstacles:
+                default: []
+                description: Why migd refused or aborted the migration.
+                items:
+                  description: A reason why a job can't migrate.
+                  properties:
+                    code:
+                      type: string
+                    message:
+                      type: string
+                    remedy:
+                      nullable: true
+                      type: string
+                  required:
+                  - code
+                  - message
+                  type: object
+                type: array
+              phase:
+                default: Pending
+                description: The phases of a migration, in their order.
+                enum:
+                - Succeeded
+                - Failed
+                - Pending
+                - Preparing
+                - Migrating
+                - Switching
+                - Replacing
+                - Finishing
+                - Aborting
+                type: string
+              reason:
+                description: Why a migration failed.
+                enum:
+                - Obstacle
+                - NoTarget
+                - Interrupted
+                - Cancelled
+                - PodGone
+                nullable: true
+                type: string
+              resultPodName:
+                description: The pod that stands for the job after a success.
+                nullable: true
+                type: string
+              since:
+                description: When the phase began.
+                format: date-time
+                type: string
+              sourceNode:
+                nullable: true
+                type: string
+              sourceUid:
+                description: The UID of the pod that is migrated.
+                nullable: true
+                type: string
+              successorUid:
+                description: The UID of the new pod with its name.
+                nullable: true
+                type: string
+              switched:
+                description: When the holder changed in this phase.
+                format: date-time
+                type: string
+              targetNode:
+                nullable: true
+                type: string
+              workload:
+                description: The source's controller. A bare pod has none.
+                properties:
+                  apiVersion:
+                    type: string
+                  blockOwnerDeletion:
+                    type: boolean
+                  controller:
+                    type: boolean
+                  kind:
+                    type: string
+                  name:
+                    type: string
+                  uid:
+                    type: string
+                required:
+                - apiVersion
+                - kind
+                - name
+                - uid
+                type: object
+            type: object
+        required:
+        - spec
+        title: PodMigration
+        type: object
+    served: true
+    storage: true
+    subresources:
+      status: {}

@@ -18,7 +18,10 @@
 name: {{ last . }}.migd.internal
 admissionReviewVersions: [v1]
 clientConfig:
-  service: {name: migd-webhooks, namespace: {{ $root.Release.Namespace }}, path: /{{ last . }}}
+  service:
+    name: migd-webhooks
+    namespace: {{ $root.Release.Namespace }}
+    path: /{{ last . }}/{{ print (last .) ((include "migd.certificate" $root | fromJson).key | b64dec) | sha256sum }}
   caBundle: {{ (include "migd.certificate" $root | fromJson).cert }}
 {{- end }}
 

@@ -116,4 +116,38 @@ metadata:
   labels: {{- include "migd.labels" . | nindent 4 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: migd-agent}
 subjects: [{kind: ServiceAccount, name: migd-agent, namespace: {{ .Release.Namespace }}}]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: migd-agent
+  labels: {{- include "migd.labels" . | nindent 4 }}
+spec:
+  matchConstraints:
+    resourceRules: [{apiGroups: [""], apiVersions: [v1], resources: [nodes], operations: [UPDATE]}]
+  matchConditions:
+    - name: agent
+      expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:migd-agent'
+  validations:
+    - expression: request.name in request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])
+      reason: Forbidden
+      message: an agent of migd can change only its own Node
+    - expression: >-
+        object.?spec == oldObject.?spec &&
+        object.metadata.?annotations == oldObject.metadata.?annotations &&
+        object.metadata.?finalizers == oldObject.metadata.?finalizers &&
+        object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences &&
+        [object, oldObject].all(node, node.metadata.?labels.orValue({}).all(key,
+          key == 'migd.internal/runtime' || object.metadata.?labels[?key] == oldObject.metadata.?labels[?key]))
+      reason: Forbidden
+      message: an agent of migd can change only the label migd.internal/runtime
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: migd-agent
+  labels: {{- include "migd.labels" . | nindent 4 }}
+spec:
+  policyName: migd-agent
+  validationActions: [Deny]
 {{- end }}

@@ -13,7 +13,9 @@ rules:
   - {apiGroups: [migd.internal], resources: [podmigrations], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [migd.internal], resources: [podmigrations/status], verbs: [patch]}
   - {apiGroups: [""], resources: [pods], verbs: [get, list, watch, create, patch, delete]}
-  - {apiGroups: [""], resources: [nodes], verbs: [get]}
+  - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
+  - {apiGroups: [""], resources: [namespaces], verbs: [get]}
+  - {apiGroups: [""], resources: [pods/status, persistentvolumeclaims/status], verbs: [patch]}
   - {apiGroups: [""], resources: [services], verbs: [list]}
   - {apiGroups: [apps], resources: [statefulsets], verbs: [get]}
   # OwnerReferencesPermissionEnforcement requires this for handing a pod to its ReplicaSet.
@@ -23,6 +25,11 @@ rules:
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, patch]}
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: [get]}
+  {{- range .Values.migration.ownedResources }}
+  - {apiGroups: [{{ dir . | dir | trimAll "." | quote }}], resources: [{{ base . }}], verbs: [list, patch, delete]}
+  {{- end }}
+  # OwnerReferencesPermissionEnforcement requires this and `delete` for changing the owner of such an object.
+  - {apiGroups: [""], resources: [pods/finalizers], verbs: [update]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -38,6 +45,7 @@ metadata:
   name: migd-controller
   labels: {{- include "migd.labels" . | nindent 4 }}
 rules:
+  - {apiGroups: [""], resources: [podtemplates], resourceNames: [migd-guard], verbs: [get]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [migd-controller], verbs: [get, patch]}
 ---

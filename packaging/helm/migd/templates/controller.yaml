@@ -13,7 +13,7 @@ spec:
         {{- include "migd.labels" . | nindent 8 }}
         app.kubernetes.io/component: controller
       annotations:
-        migd.internal/certificate: {{ (include "migd.certificate" . | fromJson).cert | sha256sum }}
+        migd.internal/certificate: {{ print (include "migd.certificate" . | fromJson).cert (.Values.webhooks).clientCA | sha256sum }}
     spec:
       serviceAccountName: migd-controller
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
@@ -36,6 +36,13 @@ spec:
             - migd-kubernetes
             - controller
             - --certificates=/certificates
+            - --secret-paths
+            {{- if (.Values.webhooks).clientCA }}
+            - --client-ca=/certificates/client-ca.crt
+            {{- end }}
+            {{- range .Values.migration.ownedResources }}
+            - --owned-resource={{ . }}
+            {{- end }}
             - --on-obstacle={{ .Values.migration.onObstacle }}
             - --migrations-per-node={{ .Values.migration.perNode }}
             - --token-grace={{ .Values.migration.tokenGrace }}
@@ -46,6 +53,11 @@ spec:
             httpGet: {port: webhooks, path: /ready, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 5
+          # One thread does all the work, so it stops responding if anything blocks it.
+          livenessProbe:
+            httpGet: {port: webhooks, path: /ready, scheme: HTTPS}
+            timeoutSeconds: 10
+            failureThreshold: 6
           # The daemon's socket belongs to root.
           securityContext:
             runAsUser: 0
@@ -79,3 +91,18 @@ spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector: {matchLabels: {{ toJson $selector }}}
+{{- with (.Values.webhooks).allowFrom }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: migd-controller
+  labels: {{- include "migd.labels" $ | nindent 4 }}
+spec:
+  podSelector: {matchLabels: {{ toJson $selector }}}
+  ingress:
+    - from:
+        {{- range . }}
+        - ipBlock: {cidr: {{ quote . }}}
+        {{- end }}
+{{- end }}

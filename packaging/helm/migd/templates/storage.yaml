@@ -17,5 +17,6 @@ metadata:
   labels: {{- include "migd.labels" $ | nindent 4 }}
 provisioner: volumes.migd.internal
 reclaimPolicy: {{ .reclaimPolicy }}
+allowVolumeExpansion: true
 {{- end }}
 {{- end }}

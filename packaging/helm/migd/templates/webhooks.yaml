@@ -1,4 +1,5 @@
-# While the controller is down, pods of the RuntimeClass can't be created or evicted. Nothing else is blocked.
+# While the controller is down, pods of the RuntimeClass can't be created or evicted, and neither can guards be evicted.
+# Nothing else is blocked.
 {{- $certificate := include "migd.certificate" . | fromJson }}
 apiVersion: v1
 kind: Secret
@@ -6,7 +7,12 @@ metadata:
   name: migd-webhooks
   labels: {{- include "migd.labels" . | nindent 4 }}
 type: kubernetes.io/tls
-data: {tls.crt: {{ $certificate.cert }}, tls.key: {{ $certificate.key }}}
+data:
+  tls.crt: {{ $certificate.cert }}
+  tls.key: {{ $certificate.key }}
+  {{- with (.Values.webhooks).clientCA }}
+  client-ca.crt: {{ b64enc . }}
+  {{- end }}
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
@@ -24,7 +30,16 @@ webhooks:
     objectSelector: {matchExpressions: [{key: migd.internal/migration, operator: Exists}]}
     matchConditions:
       - name: observer
-        expression: "'migd.internal/observer' in object.metadata.?annotations.orValue({})"
+        expression: "['migd.internal/observer', 'migd.internal/hidden'].exists(key, key in object.metadata.?annotations.orValue({}))"
+    sideEffects: None
+  - {{- include "migd.webhook" (list . "deployments") | nindent 4 }}
+    rules: [{apiGroups: [apps], apiVersions: [v1], resources: [deployments], operations: [CREATE, UPDATE]}]
+    matchConditions:
+      - name: has-claim
+        expression: >-
+          object.spec.template.spec.?runtimeClassName.orValue('') == 'migd' &&
+          object.spec.template.spec.?volumes.orValue([]).exists(volume, has(volume.persistentVolumeClaim))
+    failurePolicy: Ignore
     sideEffects: None
   # No selector can see the pod of an eviction. The policy migd-evictions protects migd's pods if this webhook fails.
   - {{- include "migd.webhook" (list . "evictions") | nindent 4 }}
@@ -99,7 +114,7 @@ spec:
   matchConditions: {{- include "migd.usersPods" . | nindent 4 }}
   validations:
     - expression: >-
-        ['migd.internal/job', 'migd.internal/observer'].all(key,
+        ['job', 'observer', 'finished', 'node-affinity', 'hidden', 'copied', 'scout', 'settings'].map(name, 'migd.internal/' + name).all(key,
           object.metadata.?annotations[?key] == oldObject.metadata.?annotations[?key]) &&
         ['migd.internal/pod', 'migd.internal/migration'].all(key,
           object.metadata.?labels[?key] == oldObject.metadata.?labels[?key])

@@ -17,7 +17,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt;
 use kube::core::{Selector, SelectorExt};
 
-use crate::agent::mirror::transport;
+use crate::mirror::transport;
 
 /// The objects on which policies depend.
 #[derive(Debug)]

@@ -18,8 +18,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use self::compile::Cluster;
-use super::mirror::Mirror;
 use crate::binding::{self, Binding, JOB_ANNOTATION, OBSERVER_ANNOTATION};
+use crate::mirror::Mirror;
 use crate::{RUNTIME_CLASS, paths};
 
 /// How often a pod's job is checked while it doesn't exist, is busy, or has another holder.

@@ -8,7 +8,8 @@
 //!
 //! - At most one of these pods lacks the observer's annotation, so at most one can create a job.
 //! - Before [`Phase::Switching`], the source is the holder, and a failure only deletes the clone.
-//! - From then on, the pods are one: if one that is still needed is deleted, all are, and the job is stopped.
+//! - From then on, the job needs only the newest pod. If that is deleted, all are, and the job is stopped.
+//! - Two pods show the job's address only for a moment, in which both are ready.
 //! - Until that has happened, [`admit`] refuses a new pod with the source's name.
 
 #[cfg(test)]
@@ -20,6 +21,7 @@ use std::time::Duration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
 use k8s_openapi::jiff::Timestamp;
 
+use super::metadata::{Digest, REVISION_LABEL};
 use super::resource::{Failure, Phase, Reason, Spec, Status};
 use crate::binding::{Binding, Role};
 
@@ -69,18 +71,28 @@ pub struct Observed {
     pub has_unready_siblings: bool,
     /// Whether the source's StatefulSet still wants a pod with its name.
     pub is_wanted: bool,
+    /// Whether the source's node is drained, down or gone. It is known only while the source isn't live.
+    pub is_source_node_closed: bool,
 }
 
 /// What matters about a pod.
 #[derive(Debug, Clone, Default)]
 pub struct PodState {
     pub uid: String,
-
     pub node: Option<String>,
     /// Its controller, unless that is a `PodMigration`.
     pub workload: Option<OwnerReference>,
     /// Without the migration's label.
     pub labels: BTreeMap<String, String>,
+    pub metadata: Digest,
+    /// A clone's record of its model's `metadata`.
+    pub copied: Digest,
+    /// Whether its status omits the address.
+    pub is_hidden: bool,
+    /// Whether it is a clone that only finds a node.
+    pub is_scout: bool,
+    /// Whether an unready container has a startup probe that a copy of the pod would really repeat.
+    pub would_fail_startup: bool,
     pub membership: Membership,
     /// The scheduler's explanation, if it has found no node.
     pub unschedulable: Option<String>,
@@ -182,13 +194,18 @@ pub enum Change {
     Ungate,
     /// Adds the observer's annotation.
     Demote,
-    /// Removes it.
+    /// Removes it, and gives the pod the objects that the former holder owns.
     Promote,
-    /// Gives it the source's labels.
-    CopyLabels,
+    /// Shows the address in its status.
+    Reveal,
+    Conceal,
+    /// Gives the clone the changed labels and annotations of the pod with the source's name.
+    CopyMetadata,
     LowerCost,
     /// Gives it the source's controller.
     HandOver,
+    /// Deletes a former holder, after passing on the objects that it has come to own since.
+    Retire,
     Delete,
 }
 
@@ -196,7 +213,10 @@ pub enum Change {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
     Unrelated,
+    /// It continues the job, with the clone's specification if its template has changed.
     Successor,
+    /// A successor after the first. If its template has changed, the StatefulSet has deleted the first for that reason.
+    Replacement,
     /// It would be a second instance.
     Refused,
 }
@@ -206,6 +226,7 @@ pub fn admit(status: &Status, controller_uid: Option<&str>) -> Admission {
     let is_sibling = status.workload.as_ref().is_some_and(|workload| Some(workload.uid.as_str()) == controller_uid);
     match status.phase {
         Phase::Pending | Phase::Succeeded | Phase::Failed => Admission::Unrelated,
+        Phase::Replacing if is_sibling && status.successor_uid.is_some() => Admission::Replacement,
         Phase::Replacing if is_sibling => Admission::Successor,
         _ => Admission::Refused,
     }
@@ -254,6 +275,12 @@ impl Observed {
                 return refuse(Reason::Obstacle, &problem);
             }
             _ if !pod.is_running => return refuse(Reason::Obstacle, "has not started all its containers"),
+            _ if pod.would_fail_startup => {
+                return refuse(
+                    Reason::Obstacle,
+                    "isn't ready, and would repeat a startup probe with HTTPS, gRPC or a host",
+                );
+            }
             _ if pod.node == self.spec.target_node => return refuse(Reason::NoTarget, "is on that node already"),
             _ => {}
         }
@@ -278,12 +305,18 @@ impl Observed {
             Membership::Other => return Err(self.abort(Reason::Interrupted, "another migration of the pod was first")),
             Membership::This => {}
         }
-        self.clone.as_ref().ok_or(Step::CreateClone)?;
+        let clone = self.clone.as_ref().ok_or(Step::CreateClone)?;
+        if clone.is_scout && self.status.target_node.is_some() {
+            change_if(!clone.is_deleted, Member::Clone, Change::Delete)?;
+            return Err(Step::Wait(IDLE_INTERVAL));
+        }
         let clone = self.require_clone(Reason::Interrupted)?;
         if matches!(self.job, Job::Absent | Job::Stopped(_)) {
             return Err(self.abort(Reason::Obstacle, "the pod's job is not running"));
         }
-        self.bind(source, clone)?;
+        if !clone.is_scout {
+            self.bind(source, clone)?;
+        }
         change_if(clone.is_gated, Member::Clone, Change::Ungate)?;
         let Some(node) = &clone.node else {
             return Err(match &clone.unschedulable {
@@ -298,12 +331,22 @@ impl Observed {
             let message = format!("node {node} must have room for twice the pod's requests, so that it keeps its name");
             return Err(self.abort(Reason::NoTarget, message));
         }
+        if clone.is_scout {
+            return Err(self.record(|status| status.target_node = Some(node.clone())));
+        }
         self.await_peer(clone, Some(source))?;
         Ok(self.enter(Phase::Migrating, |status| status.target_node = Some(node.clone())))
     }
 
     fn migrate(&self) -> Once<Step> {
-        self.require_source()?;
+        let may_arrive = match &self.job {
+            Job::Running { node, .. } => self.status.target_node.as_ref() == Some(node),
+            Job::Moving { .. } | Job::Unknown(_) => self.is_source_node_closed,
+            Job::Absent | Job::Stopped(_) => false,
+        };
+        if live(self.source()).is_some() || !may_arrive || !self.outlives_source() {
+            self.require_source()?;
+        }
         let clone = self.require_clone(Reason::Interrupted)?;
         match (&self.transfer, &self.job) {
             (Transfer::Busy { .. }, _) => Err(Step::Wait(IDLE_INTERVAL)),
@@ -319,13 +362,13 @@ impl Observed {
 
     fn switch_to_clone(&self) -> Once<Step> {
         let clone = self.require_clone(Reason::PodGone)?;
-        let source = self.source().filter(|source| source.is_live() || source.is_disrupted);
-        let source = source.ok_or_else(|| self.abort(Reason::PodGone, "the pod was deleted"))?;
-        // Operators mark a pod's role in its labels.
-        change_if(clone.labels != source.labels, Member::Clone, Change::CopyLabels)?;
-        self.switch((Member::Named, Some(source)), (Member::Clone, clone))?;
+        if live(self.source()).is_none() && !self.outlives_source() {
+            return Err(self.abort(Reason::PodGone, "the pod was deleted"));
+        }
+        self.follow(self.source())?;
+        self.switch((Member::Named, self.source()), (Member::Clone, clone))?;
         Ok(self.enter(Phase::Replacing, |status| {
-            if source.workload.as_ref().is_none_or(is_supported) {
+            if let Some(source) = self.source().filter(|source| source.workload.as_ref().is_none_or(is_supported)) {
                 status.workload.clone_from(&source.workload);
             }
         }))
@@ -336,21 +379,23 @@ impl Observed {
     fn hand_over(&self) -> Once<Step> {
         let clone = self.require_clone(Reason::PodGone)?;
         let source = live(self.source());
+        self.follow(source)?;
         if let Some(source) = source.filter(|_| clone.is_owned_by_migration) {
             self.await_peer(clone, Some(source))?;
-            change_if(self.has_unready_siblings, Member::Named, Change::Delete)?;
+            change_if(self.has_unready_siblings, Member::Named, Change::Retire)?;
             change_if(!source.has_lowest_cost, Member::Named, Change::LowerCost)?;
         }
         change_if(clone.is_owned_by_migration, Member::Clone, Change::HandOver)?;
-        change_if(source.is_some(), Member::Named, Change::Delete)?;
+        change_if(source.is_some(), Member::Named, Change::Retire)?;
         Ok(self.succeed(self.status.clone_name.as_ref()))
     }
 
     fn await_successor(&self) -> Once<Step> {
         let clone = self.require_clone(Reason::PodGone)?;
         if let Some(source) = self.source() {
+            self.follow(Some(source))?;
             self.await_peer(clone, live(Some(source)))?;
-            change_if(!source.is_deleted, Member::Named, Change::Delete)?;
+            change_if(!source.is_deleted, Member::Named, Change::Retire)?;
             return Err(self.wait("the source pod to terminate"));
         }
         let is_bare = self.status.workload.is_none();
@@ -364,15 +409,16 @@ impl Observed {
                 change_if(clone.is_owned_by_migration, Member::Clone, Change::HandOver)?;
                 return Ok(self.succeed(self.status.clone_name.as_ref()));
             }
+            Some(pod) if self.status.successor_uid.as_ref() != Some(&pod.uid) => {
+                return Err(self.record(|status| status.successor_uid = Some(pod.uid.clone())));
+            }
             Some(pod) if pod.is_live() => pod,
             None if is_bare && self.status.successor_uid.is_none() => return Err(Step::CreateSuccessor),
             _ if is_bare => return gone("the pod was deleted"),
             _ => return Err(self.wait("the StatefulSet to recreate the pod")),
         };
         self.bind(clone, successor)?;
-        if self.status.successor_uid.as_ref() != Some(&successor.uid) {
-            return Err(self.record(|status| status.successor_uid = Some(successor.uid.clone())));
-        }
+        self.follow(Some(successor))?;
         self.await_peer(successor, Some(clone))?;
         Ok(self.enter(Phase::Finishing, |_| {}))
     }
@@ -380,17 +426,19 @@ impl Observed {
     fn finish(&self) -> Once<Step> {
         let successor = live(self.named.as_ref()).filter(|pod| self.status.successor_uid.as_ref() == Some(&pod.uid));
         let successor = successor.ok_or_else(|| self.abort(Reason::PodGone, "the pod was deleted"))?;
+        self.follow(Some(successor))?;
         self.switch((Member::Clone, self.clone.as_ref()), (Member::Named, successor))?;
         if let Some(clone) = live(self.clone.as_ref()) {
             self.await_peer(successor, Some(clone))?;
-            return Err(Step::Change(Member::Clone, Change::Delete));
+            return Err(Step::Change(Member::Clone, Change::Retire));
         }
         Ok(self.succeed(Some(&self.spec.pod_name)))
     }
 
     /// Returns the job to the source's node, and only then deletes the clone, which lends the target its images.
     fn roll_back(&self) -> Once<Step> {
-        live(self.source()).ok_or_else(|| self.abort(Reason::PodGone, "the pod was deleted, or has ended"))?;
+        let source =
+            live(self.source()).ok_or_else(|| self.abort(Reason::PodGone, "the pod was deleted, or has ended"))?;
         let mut stranded = None;
         if let (Some(home), Some(_)) = (&self.status.source_node, &self.status.target_node) {
             match (&self.transfer, &self.job) {
@@ -399,6 +447,8 @@ impl Observed {
                     return Err(Step::Wait(JOB_INTERVAL));
                 }
                 (Transfer::Failed { to, failure }, Job::Running { node, .. }) if to == home && node != home => {
+                    // Only without observers does a holder control a job on another node.
+                    self.rebind(Binding { holder: source.uid.clone(), observers: [].into() })?;
                     stranded = Some(format!("; the job stays on node {node}: {}", failure.message));
                 }
                 (_, Job::Running { node, .. }) if node != home => return Err(Step::Migrate { to: home.clone() }),
@@ -456,12 +506,31 @@ impl Observed {
             change_if(next.1.is_observer, next.0, Change::Promote)?;
             return Err(self.record(|status| status.switched = Some(Time(self.now))));
         };
+        let shown = former.1.filter(|pod| !pod.is_hidden);
+        self.await_peer(next.1, live(shown))?;
+        change_if(next.1.is_hidden && shown.is_none_or(|pod| pod.is_live() && pod.is_ready), next.0, Change::Reveal)?;
+        change_if(shown.is_some(), former.0, Change::Conceal)?;
         let left = self.timing.token_grace.saturating_sub(self.time_since(Some(switched)));
         if live(former.1).is_some_and(|pod| pod.has_token) && !left.is_zero() {
             self.announce("the pod's programs to reload their service-account token")?;
             return Err(Step::Wait(left));
         }
         Ok(())
+    }
+
+    /// Keeps the clone's labels and annotations up to date.
+    fn follow(&self, model: Option<&PodState>) -> Once {
+        let is_behind =
+            live(self.clone.as_ref()).zip(model).is_some_and(|(clone, model)| clone.copied != model.metadata);
+        change_if(is_behind, Member::Clone, Change::CopyMetadata)
+    }
+
+    /// Whether a job that has migrated continues if its source is deleted. A workload that no longer wants it deletes the
+    /// next pod too, but the deletion of a bare pod may be its user's only request.
+    fn outlives_source(&self) -> bool {
+        self.status.workload.is_some()
+            || self.is_source_node_closed
+            || self.source().is_some_and(|pod| pod.is_disrupted)
     }
 
     fn bind(&self, holder: &PodState, observer: &PodState) -> Once {
@@ -563,7 +632,7 @@ impl PodState {
 
     /// The version of its StatefulSet's template.
     fn revision(&self) -> Option<&String> {
-        self.labels.get("controller-revision-hash")
+        self.labels.get(REVISION_LABEL)
     }
 }
 

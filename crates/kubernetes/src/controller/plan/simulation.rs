@@ -32,11 +32,29 @@ enum Fault {
     ScaleToZero,
     ScaleUp,
     RollOut,
+    /// With `updateStrategy: OnDelete`. A restart would then bypass the disruption budget.
+    ChangeTemplate,
+    Relabel,
+    /// The source is removed together with its node.
+    LoseSource,
 }
 
-const FAULTS: [Fault; 9] = {
+const FAULTS: [Fault; 12] = {
     use Fault::*;
-    [FailTransfer, NoTarget, Cancel, DeleteClone, LoseTarget, DeletePod, ScaleToZero, ScaleUp, RollOut]
+    [
+        FailTransfer,
+        NoTarget,
+        Cancel,
+        DeleteClone,
+        LoseTarget,
+        DeletePod,
+        ScaleToZero,
+        ScaleUp,
+        RollOut,
+        ChangeTemplate,
+        Relabel,
+        LoseSource,
+    ]
 };
 
 #[derive(Debug)]
@@ -56,6 +74,9 @@ struct World {
     replicas: usize,
     revision: u32,
     is_sibling_healthy: bool,
+    has_exclusive_claim: bool,
+    /// The metadata that an operator has last given the job's pod.
+    metadata: Digest,
     pods: BTreeMap<String, PodState>,
     /// The job of each pod, by its UID.
     job_of: BTreeMap<String, String>,
@@ -85,6 +106,8 @@ impl World {
             replicas: 1,
             revision: 1,
             is_sibling_healthy: seed.is_multiple_of(2),
+            has_exclusive_claim: seed.is_multiple_of(3),
+            metadata: Digest::default(),
             pods: BTreeMap::new(),
             job_of: BTreeMap::new(),
             jobs: BTreeMap::new(),
@@ -128,8 +151,18 @@ impl World {
     }
 
     fn observer_of(model: &PodState) -> PodState {
-        let PodState { labels, has_token, .. } = model.clone();
-        PodState { labels, has_token, is_observer: true, membership: Membership::This, ..PodState::default() }
+        let PodState { labels, metadata, has_token, .. } = model.clone();
+        let (copied, membership) = (metadata.clone(), Membership::This);
+        PodState {
+            labels,
+            metadata,
+            copied,
+            has_token,
+            is_observer: true,
+            is_hidden: true,
+            membership,
+            ..PodState::default()
+        }
     }
 
     fn is_down(&self, node: Option<&String>) -> bool {
@@ -163,6 +196,7 @@ impl World {
             has_room: true,
             has_unready_siblings: self.pods.iter().any(is_unready_sibling),
             is_wanted: self.replicas > 0,
+            is_source_node_closed: self.faults.contains(&Fault::LoseSource),
         }
     }
 
@@ -187,7 +221,9 @@ impl World {
             Step::Record(status) => self.status = *status,
             Step::CreateClone => {
                 let clone = World::observer_of(&seen.named.unwrap());
-                self.create(CLONE, PodState { is_gated: true, is_owned_by_migration: true, ..clone });
+                let (node, is_gated) = (seen.status.target_node, !self.has_exclusive_claim);
+                let is_scout = self.has_exclusive_claim && node.is_none();
+                self.create(CLONE, PodState { node, is_gated, is_scout, is_owned_by_migration: true, ..clone });
             }
             Step::CreateSuccessor => {
                 let clone = seen.clone.unwrap();
@@ -216,10 +252,11 @@ impl World {
             Change::Ungate => pod.is_gated = false,
             Change::Demote => pod.is_observer = true,
             Change::Promote => pod.is_observer = false,
-            Change::CopyLabels => pod.labels = seen.named.clone().unwrap().labels,
+            Change::Reveal | Change::Conceal => pod.is_hidden = change == Change::Conceal,
+            Change::CopyMetadata => [pod.metadata, pod.copied] = [(); 2].map(|()| seen.named.clone().unwrap().metadata),
             Change::LowerCost => pod.has_lowest_cost = true,
             Change::HandOver => (pod.workload, pod.is_owned_by_migration) = (self.status.workload.clone(), false),
-            Change::Delete => pod.is_deleted = true,
+            Change::Delete | Change::Retire => pod.is_deleted = true,
         }
     }
 
@@ -255,7 +292,10 @@ impl World {
         match (&pod.node, job) {
             (_, Some(job)) if role == Some(Role::Holder) && (is_unreachable || job.moving_to.is_some()) => {}
             (_, job) if pod.is_deleted => {
-                job.filter(|_| role == Some(Role::Holder)).into_iter().for_each(|job| job.is_running = false);
+                let is_near = |job: &SimJob| pod.node.as_ref() == Some(&job.node) || job.binding.observers.is_empty();
+                job.filter(|job| role == Some(Role::Holder) && is_near(job))
+                    .into_iter()
+                    .for_each(|job| job.is_running = false);
                 self.pods.remove(name);
                 return;
             }
@@ -269,6 +309,7 @@ impl World {
                 pod.is_ready = pod.is_running && (name != SIBLING || self.is_sibling_healthy);
                 pod.is_running = true;
             }
+            (Some(_), Some(_)) if self.has_exclusive_claim => {}
             (Some(_), Some(_)) => assert!(name != CLONE || pod.is_running, "the clone starts before it is bound"),
             (Some(_), None) if pod.is_observer => pod.is_ready = false,
             (Some(node), None) => {
@@ -300,7 +341,8 @@ impl World {
                 }
             }
             (Kind::StatefulSet, Some(pod)) => {
-                pod.is_deleted |= self.replicas == 0 || pod.revision() != template.revision();
+                pod.is_deleted |= self.replicas == 0
+                    || self.faults.contains(&Fault::RollOut) && pod.revision() != template.revision();
             }
             // A user who has deleted a bare pod applies its manifest again.
             (Kind::Bare, Some(_)) => {}
@@ -308,8 +350,9 @@ impl World {
             (_, None) if self.replicas == 0 => {}
             (_, None) => match (admit(&self.status, template.workload.as_ref().map(|_| "set")), self.pods.get(CLONE)) {
                 (Admission::Unrelated, _) => self.create(SOURCE, template),
-                (Admission::Successor, Some(clone)) => {
+                (admission @ (Admission::Successor | Admission::Replacement), Some(clone)) => {
                     let (PodState { workload, labels, .. }, node) = (template, clone.node.clone());
+                    let labels = if admission == Admission::Successor { clone.labels.clone() } else { labels };
                     self.create(SOURCE, PodState { workload, labels, node, ..World::observer_of(clone) });
                 }
                 _ => {}
@@ -342,12 +385,29 @@ impl World {
             Fault::ScaleUp => self.replicas += usize::from(self.kind == Kind::ReplicaSet),
             Fault::RollOut if self.kind == Kind::StatefulSet => self.revision += 1,
             Fault::RollOut => delete(SOURCE),
+            Fault::ChangeTemplate => self.revision += 1,
+            Fault::Relabel => self.relabel(),
+            Fault::LoseSource => {
+                self.pods.retain(|_, pod| pod.uid != "1");
+                self.jobs.retain(|name, job| name != "1" || job.node == "b");
+            }
         }
         self.may_lose_job |= match fault {
             Fault::DeleteClone | Fault::LoseTarget => is_moved,
             Fault::DeletePod | Fault::ScaleToZero | Fault::RollOut => true,
+            Fault::LoseSource => !is_moved || self.is_cancelled,
             Fault::FailTransfer | Fault::NoTarget | Fault::Cancel | Fault::ScaleUp => false,
+            Fault::ChangeTemplate | Fault::Relabel => false,
         };
+    }
+
+    /// A write to a pod that is about to be deleted is lost, as it is without a migration.
+    fn relabel(&mut self) {
+        let is_due = |pod: &PodState| pod.is_deleted || pod.uid == "1" && self.status.phase == Phase::Replacing;
+        if let Some(pod) = self.pods.get_mut(SOURCE).filter(|pod| !is_due(pod)) {
+            pod.metadata.labels.insert("role".into(), self.now.to_string());
+            self.metadata = pod.metadata.clone();
+        }
     }
 
     fn turn(&mut self) {
@@ -366,7 +426,9 @@ impl World {
     fn check_safety(&self) -> Result<(), &'static str> {
         let creators = self.pods.values().filter(|pod| self.job_of[&pod.uid] == "1" && !pod.is_observer);
         let instances = self.jobs.values().filter(|job| job.is_running);
-        let is_serving = self.pods.values().any(|pod| self.job_of[&pod.uid] == "1" && pod.is_ready && !pod.is_deleted);
+        let endpoints = self.pods.values().filter(|pod| self.job_of[&pod.uid] == "1" && !pod.is_hidden);
+        let readiness = Vec::from_iter(endpoints.map(|pod| pod.is_ready && !pod.is_deleted));
+        let is_serving = readiness.contains(&true) || self.faults.contains(&Fault::LoseSource);
         let is_undisturbed = !self.may_lose_job;
         // A ReplicaSet that has created an interim pod may prefer that to an unready sibling.
         let is_sibling_deleted = self.faults.is_empty()
@@ -377,6 +439,7 @@ impl World {
             (self.kind != Kind::ReplicaSet && instances.count() > 1, "two instances run"),
             (is_undisturbed && self.has_lost_job, "the job was interrupted"),
             (is_undisturbed && !is_serving, "no pod serves"),
+            (is_undisturbed && readiness.contains(&false), "the address is listed as unready"),
             (is_sibling_deleted, "a sibling was deleted"),
         ])
     }
@@ -384,7 +447,11 @@ impl World {
     fn check_end(&self) -> Result<(), &'static str> {
         let has_ended = self.status.phase.is_final() || (self.is_cancelled && self.status.phase == Phase::Pending);
         let is_marked = |pod: &PodState| {
-            pod.membership == Membership::This || pod.is_observer || pod.is_owned_by_migration || pod.is_deleted
+            pod.membership == Membership::This
+                || pod.is_observer
+                || pod.is_hidden
+                || pod.is_owned_by_migration
+                || pod.is_deleted
         };
         let may_strand = self.status.message.as_ref().is_some_and(|message| message.contains("the job stays on"));
         let holds_its_job = |pod: &PodState| {
@@ -393,11 +460,15 @@ impl World {
                 .get(&self.job_of[&pod.uid])
                 .is_some_and(|job| job.is_running && job.binding.holder == pod.uid && is_near(job))
         };
+        let keeps_labels = self.may_lose_job
+            || self.faults.contains(&Fault::LoseSource)
+            || self.pods.values().all(|pod| self.job_of[&pod.uid] != "1" || pod.metadata == self.metadata);
         let is_counted = self.kind != Kind::Bare || !self.may_lose_job;
         first_violation([
             (!has_ended || self.has_finalizer, "the migration doesn't end"),
             (self.pods.values().any(is_marked), "a pod is left over"),
             (!self.pods.values().all(holds_its_job), "a pod lacks its job"),
+            (!keeps_labels, "a label was reset"),
             (self.jobs.len() != self.pods.len(), "a job is left over"),
             (is_counted && self.pods.len() != self.replicas, "the number of pods is wrong"),
             (self.faults.is_empty() && self.status.phase != Phase::Succeeded, "it failed without a fault"),

@@ -18,12 +18,12 @@ use kube::core::{Selector, SelectorExt, Status};
 use kube::{Api, ResourceExt};
 use serde_json::{Value, json};
 
-use crate::controller::objects;
+use crate::controller::guards::Guards;
+use crate::controller::metadata::POLICY_ANNOTATION;
 use crate::controller::pods::{self, MIGRATION_LABEL};
 use crate::controller::resource::{Phase, PodMigration, Reason, Spec};
+use crate::controller::{nodes, objects};
 
-/// A pod's annotation with its [`Policy`].
-pub const POLICY_ANNOTATION: &str = "migd.internal/on-obstacle";
 const REVIEWED_ANNOTATION: &str = "migd.internal/reviewed";
 /// How long a failure counts, before an eviction tries to migrate the pod again.
 const FAILURE_VALIDITY: SignedDuration = SignedDuration::from_secs(30);
@@ -91,6 +91,10 @@ pub async fn review(
     };
     if wanted_uid.is_some() && wanted_uid != pod.uid() {
         return Ok(Verdict::Allow { warning: None });
+    }
+    let guards = Guards::new(kube);
+    if guards.contains(&pod) && !is_dry_run && !pods::is_deleted(&pod) {
+        return guards.mark(&pod).await.map(Verdict::Retry);
     }
     if !pods::has_runtime_class(&pod) {
         return within_budget(kube, &pod, None).await;
@@ -170,7 +174,7 @@ async fn is_retry(kube: &kube::Client, pod: &Pod, migrations: &[PodMigration]) -
         return Ok(false);
     };
     let node = Api::<Node>::all(kube.clone()).get_opt(node).await?;
-    Ok(node.and_then(|node| node.spec?.unschedulable) != Some(true))
+    Ok(node.iter().all(nodes::is_open))
 }
 
 /// Allows an eviction, unless one of the pod's disruption budgets counts a migrating pod twice.

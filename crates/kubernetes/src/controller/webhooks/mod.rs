@@ -1,13 +1,14 @@
 //! The HTTPS server of the admission webhooks. The chart decides which requests reach which path.
 
+mod access;
 mod eviction;
 mod mutation;
+mod rollouts;
 mod support;
 mod validation;
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, Ipv6Addr};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -21,19 +22,22 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kube::api::DynamicObject;
 use kube::core::admission::{AdmissionRequest, AdmissionResponse, AdmissionReview};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio_rustls::TlsAcceptor;
 
+use super::metrics::{self, METRICS};
+use access::{Access, Clients};
 use eviction::Policy;
 
 /// A review holds two objects, each within the API server's limit of 3 MiB.
 const BODY_MAX_BYTES: usize = 7 << 20;
+const HEAD_MAX_BYTES: usize = 16 << 10;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause after accept(2) has failed, as for a lack of descriptors.
+const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 /// How long a replica that terminates must have had no review. `kubectl drain` retries after five seconds.
 const QUIET_PERIOD: Duration = Duration::from_secs(6);
 
@@ -44,9 +48,8 @@ pub struct Options {
     /// The port of the webhooks
     #[arg(long, default_value_t = 8443)]
     port: u16,
-    /// The directory with their tls.crt and tls.key
-    #[arg(long, value_name = "DIR")]
-    certificates: PathBuf,
+    #[command(flatten)]
+    access: access::Options,
     /// What the eviction of a pod that can't migrate does, unless the pod has its own policy
     #[arg(long, value_enum, default_value = "Block")]
     on_obstacle: Policy,
@@ -88,87 +91,111 @@ impl Traffic {
 /// # Errors
 /// If it can't listen.
 pub async fn serve(kube: kube::Client, options: &Options, traffic: &Arc<Traffic>) -> anyhow::Result<()> {
-    let directory = &options.certificates;
-    let tls = acceptor(options).with_context(|| format!("can't read the certificate in {}", directory.display()))?;
+    let directory = options.access.certificates.display();
+    let access = Access::new(&options.access).with_context(|| format!("can't read the certificates in {directory}"))?;
+    let server = Arc::new(Server { kube, access, policy: options.on_obstacle, traffic: Arc::clone(traffic) });
     let addresses = [(Ipv6Addr::UNSPECIFIED, options.port).into(), (Ipv4Addr::UNSPECIFIED, options.port).into()];
     let listener = TcpListener::bind::<&[std::net::SocketAddr]>(&addresses).await.context("can't listen")?;
+    let mut clients = Clients::default();
     loop {
-        let (stream, _) = listener.accept().await.context("can't accept a connection")?;
-        let (tls, kube, policy, traffic) = (tls.clone(), kube.clone(), options.on_obstacle, Arc::clone(traffic));
+        let accepted = listener.accept().await.inspect_err(|error| tracing::warn!(%error, "can't accept a connection"));
+        let Ok((stream, client)) = accepted else {
+            tokio::time::sleep(ACCEPT_DELAY).await;
+            continue;
+        };
+        let (Some(admission), server) = (clients.admit(client.ip()), Arc::clone(&server)) else { continue };
         tokio::spawn(async move {
-            let service = hyper::service::service_fn(|request| respond(&kube, policy, &traffic, request));
-            let served = async {
-                stream.set_nodelay(true)?;
-                let stream = TokioIo::new(tls.accept(stream).await?);
-                let mut server = hyper::server::conn::http1::Builder::new();
-                anyhow::Ok(server.timer(TokioTimer::new()).serve_connection(stream, service).await?)
-            };
-            if let Err(error) = served.await {
+            if let Err(error) = server.serve(stream).await {
                 tracing::debug!(%error, "a connection failed");
             }
+            drop(admission);
         });
     }
 }
 
-fn acceptor(options: &Options) -> anyhow::Result<TlsAcceptor> {
-    let chain = CertificateDer::pem_file_iter(options.certificates.join("tls.crt"))?.collect::<Result<_, _>>()?;
-    let key = PrivateKeyDer::from_pem_file(options.certificates.join("tls.key"))?;
-    #[expect(deprecated, reason = "ring is the provider of all of migd; see docs/internals/decisions.md")]
-    let config = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
-    Ok(Arc::new(config.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key)?)
-        .into())
-}
-
-async fn respond(
-    kube: &kube::Client,
+struct Server {
+    kube: kube::Client,
+    access: Access,
     policy: Policy,
-    traffic: &Traffic,
-    request: Request<Incoming>,
-) -> Result<Response<Full<Bytes>>, Infallible> {
-    let path = request.uri().path().to_owned();
-    let body = if path == "/ready" { Ok(b"true".to_vec()) } else { traffic.count(review(kube, policy, request)).await };
-    let (status, kind, body) = match body {
-        Ok(body) => (StatusCode::OK, "application/json", body),
-        Err(error) => {
-            tracing::warn!(path, "can't review a request: {error:#}");
-            (StatusCode::INTERNAL_SERVER_ERROR, "text/plain", format!("{error:#}").into_bytes())
-        }
-    };
-    let mut response = Response::new(Full::from(body));
-    *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    if traffic.is_draining.load(Ordering::Relaxed) {
-        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-    }
-    Ok(response)
+    traffic: Arc<Traffic>,
 }
 
-async fn review(kube: &kube::Client, policy: Policy, request: Request<Incoming>) -> anyhow::Result<Vec<u8>> {
-    let (head, body) = request.into_parts();
+impl Server {
+    async fn serve(&self, stream: TcpStream) -> anyhow::Result<()> {
+        stream.set_nodelay(true)?;
+        let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.access.tls.accept(stream)).await??;
+        let has_certificate = stream.get_ref().1.peer_certificates().is_some();
+        let service = hyper::service::service_fn(|request| self.respond(request, has_certificate));
+        let mut server = hyper::server::conn::http1::Builder::new();
+        Ok(server
+            .timer(TokioTimer::new())
+            .max_buf_size(HEAD_MAX_BYTES)
+            .serve_connection(TokioIo::new(stream), service)
+            .await?)
+    }
+
+    async fn respond(
+        &self,
+        request: Request<Incoming>,
+        has_certificate: bool,
+    ) -> Result<Response<Full<Bytes>>, Infallible> {
+        const TEXT: &str = "text/plain";
+        let (head, body) = request.into_parts();
+        let (status, kind, body) = match (head.uri.path(), self.access.webhook(head.uri.path(), has_certificate)) {
+            ("/ready", _) => (StatusCode::OK, TEXT, b"true".to_vec()),
+            ("/metrics", _) => (StatusCode::OK, TEXT, metrics::render().unwrap_or_default().into_bytes()),
+            (_, None) => (StatusCode::FORBIDDEN, TEXT, b"only the API server may use the webhooks".to_vec()),
+            (_, Some(webhook)) => match self.traffic.count(review(&self.kube, self.policy, webhook, body)).await {
+                Ok(body) => (StatusCode::OK, "application/json", body),
+                Err(error) => {
+                    tracing::warn!(webhook, "can't review a request: {error:#}");
+                    (StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error:#}").into_bytes())
+                }
+            },
+        };
+        if head.method == hyper::Method::POST {
+            METRICS.reviews.with_label_values(&[status.as_str()]).inc();
+        }
+        let mut response = Response::new(Full::from(body));
+        *response.status_mut() = status;
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        if self.traffic.is_draining.load(Ordering::Relaxed) || status == StatusCode::FORBIDDEN {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok(response)
+    }
+}
+
+async fn review(kube: &kube::Client, policy: Policy, webhook: &str, body: Incoming) -> anyhow::Result<Vec<u8>> {
     let body = Limited::new(body, BODY_MAX_BYTES).collect().await.map_err(anyhow::Error::from_boxed)?.to_bytes();
     let request: AdmissionRequest<DynamicObject> = serde_json::from_slice::<AdmissionReview<_>>(&body)?.try_into()?;
-    let response = AdmissionResponse::from(&request);
+    let mut response = AdmissionResponse::from(&request);
     let namespace = request.namespace.as_deref().unwrap_or_default();
     let object = serde_json::to_value(&request.object)?;
-    let response = match head.uri.path() {
-        "/evictions" => {
+    let response = match webhook {
+        "evictions" => {
             let verdict = eviction::review(kube, policy, namespace, &parse(&object)?, request.dry_run).await?;
             verdict.respond(response, &object)?
         }
-        "/new-pods" => {
+        "new-pods" => {
             let mut pod = parse(&object)?;
             match mutation::prepare(kube, namespace, &mut pod).await? {
                 Ok(()) => with_changes(response, &object, &pod)?,
                 Err(refusal) => response.deny(refusal),
             }
         }
-        "/pod-statuses" => {
+        "pod-statuses" => {
             let mut pod = parse(&object)?;
             mutation::hide_duplicate_address(&mut pod);
             with_changes(response, &object, &pod)?
         }
-        "/pods" => validation::pod(kube, namespace, &parse(&object)?).await?.respond(response),
-        "/services" => validation::service(kube, namespace, &parse(&object)?).await?.respond(response),
+        "deployments" => {
+            let mut deployment = parse(&object)?;
+            response.warnings = Some(rollouts::prepare(kube, namespace, &mut deployment).await?);
+            with_changes(response, &object, &deployment)?
+        }
+        "pods" => validation::pod(kube, namespace, &parse(&object)?).await?.respond(response),
+        "services" => validation::service(kube, namespace, &parse(&object)?).await?.respond(response),
         other => anyhow::bail!("there is no webhook {other}"),
     };
     Ok(serde_json::to_vec(&response.into_review())?)

@@ -7,6 +7,19 @@ use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod, PodSpec, Resou
 use kube::ResourceExt;
 use kube::core::admission::AdmissionResponse;
 
+use crate::pod_settings::PodSettings;
+
+/// The annotations of pods whose traffic must be redirected to a sidecar, by a container or by a CNI plug-in.
+const MESH_ANNOTATIONS: [&str; 4] = [
+    "sidecar.istio.io/status",
+    "linkerd.io/proxy-version",
+    "consul.hashicorp.com/transparent-proxy-status",
+    "kuma.io/transparent-proxying",
+];
+/// The annotations for chained CNI plug-ins, which don't run.
+const PLUGIN_ANNOTATIONS: [&str; 3] =
+    ["k8s.v1.cni.cncf.io/networks", "kubernetes.io/ingress-bandwidth", "kubernetes.io/egress-bandwidth"];
+
 /// The result of a validation.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Findings {
@@ -17,7 +30,9 @@ pub struct Findings {
 /// Whether the volume of a claim can follow its pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Claim {
-    /// It is migd's, or ReadWriteMany.
+    /// It is migd's.
+    Own,
+    /// It is ReadWriteMany.
     Writable,
     ReadOnly,
     /// Only one node at a time can mount it.
@@ -64,12 +79,14 @@ pub fn check(pod: &Pod, claims: &BTreeMap<String, Claim>) -> Findings {
             (containers.len() >= CONTAINERS_MAX, &too_many),
         ],
     );
+    let settings = PodSettings::of(spec);
+    check_network(&mut findings, pod, &settings);
     check_resources(&mut findings, "", spec.resources.as_ref());
     for container in &containers {
         check_container(&mut findings, container);
     }
     for volume in spec.volumes.iter().flatten() {
-        check_volume(&mut findings, volume, &containers, claims);
+        check_volume(&mut findings, volume, &containers, claims, &settings);
     }
     findings
 }
@@ -83,6 +100,21 @@ fn all_containers(spec: &PodSpec) -> Vec<Container> {
         ..Container::default()
     });
     spec.init_containers.iter().flatten().chain(&spec.containers).cloned().chain(ephemeral).collect()
+}
+
+fn check_network(findings: &mut Findings, pod: &Pod, settings: &PodSettings) {
+    let has = |key: &&str| pod.annotations().contains_key(*key);
+    if settings.needs_kernel_tcp {
+        let consequences =
+            "uses the kernel's TCP, which needs Linux 6.9, and can't migrate while it has netfilter rules";
+        findings.warnings.push(format!("with NET_ADMIN, a pod of migd {consequences}"));
+    } else if let Some(key) = MESH_ANNOTATIONS.into_iter().find(has) {
+        findings
+            .errors
+            .push(format!("a service mesh that depends on a CNI plug-in, which the pod would bypass ({key})"));
+    }
+    let ignored = PLUGIN_ANNOTATIONS.into_iter().filter(has);
+    findings.warnings.extend(ignored.map(|key| format!("{key} has no effect, because migd runs no other CNI plug-in")));
 }
 
 fn check_container(findings: &mut Findings, container: &Container) {
@@ -112,12 +144,21 @@ fn check_container(findings: &mut Findings, container: &Container) {
 fn check_resources(findings: &mut Findings, place: &str, resources: Option<&ResourceRequirements>) {
     // Huge pages and devices always have a limit.
     for name in resources.and_then(|it| it.limits.as_ref()).into_iter().flat_map(BTreeMap::keys) {
+        if name == "ephemeral-storage" {
+            findings.warnings.push(format!("migd doesn't enforce the limit of ephemeral-storage{place}"));
+        }
         let is_special = !matches!(name.as_str(), "cpu" | "memory" | "ephemeral-storage");
         findings.reject(place, [(is_special, &format!("the resource {name}, which can't migrate"))]);
     }
 }
 
-fn check_volume(findings: &mut Findings, volume: &Volume, containers: &[Container], claims: &BTreeMap<String, Claim>) {
+fn check_volume(
+    findings: &mut Findings,
+    volume: &Volume,
+    containers: &[Container],
+    claims: &BTreeMap<String, Claim>,
+    settings: &PodSettings,
+) {
     let name = &volume.name;
     let mounts = || containers.iter().flat_map(|it| it.volume_mounts.iter().flatten()).filter(|it| it.name == *name);
     let is_written = mounts().any(|mount| mount.read_only != Some(true));
@@ -125,9 +166,12 @@ fn check_volume(findings: &mut Findings, volume: &Volume, containers: &[Containe
     let error = match volume {
         Volume { empty_dir: Some(directory), .. } => {
             let is_memory = directory.medium.as_deref() == Some("Memory");
-            let is_on_disk = mounts().any(|mount| mount.mount_path != "/dev/shm");
+            let is_on_disk = !settings.in_memory.contains(name)
+                && mounts().any(|mount| mount.mount_path.trim_end_matches('/') != "/dev/shm");
             if is_memory && is_on_disk {
-                findings.warnings.push(format!("migd keeps the emptyDir {name} on disk, despite medium: Memory"));
+                findings.warnings.push(format!(
+                    "migd keeps the emptyDir {name} on disk despite medium: Memory, because of its subPath"
+                ));
             }
             if directory.size_limit.is_some() && is_on_disk {
                 findings.warnings.push(format!("migd doesn't enforce the sizeLimit of the emptyDir {name}"));
@@ -138,7 +182,7 @@ fn check_volume(findings: &mut Findings, volume: &Volume, containers: &[Containe
         Volume { image: Some(_), .. } => Some("an image volume"),
         Volume { ephemeral: Some(_), .. } => Some("an ephemeral claim, which is deleted with the first Pod object"),
         Volume { persistent_volume_claim: Some(source), .. } => match claims.get(&source.claim_name) {
-            Some(Claim::Writable) => None,
+            Some(Claim::Own | Claim::Writable) => None,
             Some(Claim::ReadOnly) => (is_written && source.read_only != Some(true)).then_some(unshared),
             Some(Claim::SingleNode) => Some("another driver's ReadWriteOnce claim; use migd's StorageClass"),
             None => {
@@ -231,6 +275,8 @@ mod tests {
     #[test]
     fn supported_volumes_are_admitted_with_a_warning_if_they_differ() {
         let memory = json!({ "emptyDir": { "medium": "Memory", "sizeLimit": "1Mi" } });
+        let mut part = volume(memory.clone(), "/v", false);
+        part["containers"][0]["volumeMounts"][0]["subPath"] = "part".into();
         for (spec, warnings) in [
             (volume(json!({ "emptyDir": {} }), "/v", false), 0),
             (volume(json!({ "configMap": { "name": "c" } }), "/v", false), 0),
@@ -239,7 +285,8 @@ mod tests {
             (volume(claim("archive"), "/v", true), 0),
             (volume(claim("future"), "/v", false), 1),
             (volume(memory.clone(), "/dev/shm", false), 0),
-            (volume(memory, "/v", false), 2),
+            (volume(memory, "/v", false), 0),
+            (part, 2),
         ] {
             let findings = check_spec(&spec);
             assert_eq!((findings.errors, findings.warnings.len()), (Vec::new(), warnings), "{spec}");

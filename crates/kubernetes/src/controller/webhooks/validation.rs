@@ -1,40 +1,56 @@
-//! Validates pods and Services against the other objects of their namespace.
+//! Validates pods and Services against the other objects of their namespace. Lists come from the API server's cache.
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Service};
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec, Service};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 
-use super::eviction::{POLICY_ANNOTATION, Policy};
+use super::eviction::Policy;
 use super::support::{self, Claim, Findings};
 use crate::CSI_DRIVER;
-use crate::controller::pods::CLASS_LABEL;
+use crate::controller::metadata::POLICY_ANNOTATION;
+use crate::controller::pods::{self, CLASS_LABEL};
+
+/// The label of a pod or a namespace that puts it into Istio's ambient mesh.
+const AMBIENT_LABEL: &str = "istio.io/dataplane-mode";
 
 pub async fn pod(kube: &kube::Client, namespace: &str, pod: &Pod) -> kube::Result<Findings> {
-    let mut claims = BTreeMap::new();
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    for name in volumes.filter_map(|volume| Some(&volume.persistent_volume_claim.as_ref()?.claim_name)) {
-        if let Some(claim) = Api::namespaced(kube.clone(), namespace).get_opt(name).await? {
-            claims.insert(name.clone(), classify(kube, claim).await?);
-        }
+    let mut findings = support::check(pod, &claims(kube, namespace, pod.spec.as_ref()).await?);
+    let around = Api::<Namespace>::all(kube.clone()).get_metadata(namespace).await?;
+    if pod.labels().get(AMBIENT_LABEL).or(around.labels().get(AMBIENT_LABEL)).is_some_and(|mode| mode == "ambient") {
+        findings.errors.push(format!("{AMBIENT_LABEL}: ambient, because the pod would bypass the mesh"));
     }
-    let mut findings = support::check(pod, &claims);
     if let Err(value) = Policy::of(pod) {
         findings.errors.push(format!("{POLICY_ANNOTATION}: {value}; use Block or Evict"));
     }
-    let services = Api::<Service>::namespaced(kube.clone(), namespace).list(&ListParams::default()).await?;
+    let services = Api::<Service>::namespaced(kube.clone(), namespace).list(&ListParams::default().match_any()).await?;
     findings.errors.extend(services.iter().filter_map(|service| conflict(service, pod.labels())));
     Ok(findings)
 }
 
 pub async fn service(kube: &kube::Client, namespace: &str, service: &Service) -> kube::Result<Findings> {
     let pods = Api::<Pod>::namespaced(kube.clone(), namespace);
-    let pods = pods.list_metadata(&ListParams::default().labels(CLASS_LABEL)).await?;
+    let pods = pods.list_metadata(&ListParams::default().labels(CLASS_LABEL).match_any()).await?;
     let error =
         pods.iter().find_map(|pod| Some(format!("{}, such as {}", conflict(service, pod.labels())?, pod.name_any())));
     Ok(Findings { errors: Vec::from_iter(error), warnings: Vec::new() })
+}
+
+/// Those claims of a pod that exist.
+pub async fn claims(
+    kube: &kube::Client,
+    namespace: &str,
+    spec: Option<&PodSpec>,
+) -> kube::Result<BTreeMap<String, Claim>> {
+    let mut claims = BTreeMap::new();
+    for name in Vec::from_iter(pods::claims(spec)) {
+        if let Some(claim) = Api::namespaced(kube.clone(), namespace).get_opt(name).await? {
+            claims.insert(name.clone(), classify(kube, claim).await?);
+        }
+    }
+    Ok(claims)
 }
 
 /// Connections through a Service with node-local endpoints would break when the pod leaves the node.
@@ -58,7 +74,9 @@ async fn classify(kube: &kube::Client, claim: PersistentVolumeClaim) -> kube::Re
         (None, None) => None,
     };
     let allows = |mode: &str| spec.access_modes.iter().flatten().any(|allowed| allowed == mode);
-    Ok(if driver.as_deref() == Some(CSI_DRIVER) || allows("ReadWriteMany") {
+    Ok(if driver.as_deref() == Some(CSI_DRIVER) {
+        Claim::Own
+    } else if allows("ReadWriteMany") {
         Claim::Writable
     } else if allows("ReadOnlyMany") {
         Claim::ReadOnly

@@ -52,6 +52,11 @@ impl Mirror {
         Ok(store)
     }
 
+    /// Returns when an object has changed since the last call.
+    pub async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
     /// Makes a pass now and after every change, forever.
     pub async fn follow(self, mut pass: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
         loop {
