@@ -109,6 +109,9 @@ WITH_RELEASES := $(foreach name,MIGD_FORMER MIGD_SECOND MIGD_THIRD MIGD_FOURTH,$
 $(BUILT_RELEASE):
 	$(COMPILER_MEMORY) .ci/earlier-release $* $(TARGET_DIR)/releases
 
+$(BUILT_RELEASE)-kubernetes:
+	$(COMPILER_MEMORY) .ci/earlier-release $* $(TARGET_DIR)/releases kubernetes
+
 releases: quick test-packages $(RELEASES) ## Upgrade clusters of the earlier releases under running jobs (needs root; builds each once)
 	$(WITH_RELEASES) $(LIVE) releases --ignored=only --threads=2
 

@@ -129,7 +129,8 @@ part-containers:
 
 part-kubernetes: build-kubernetes
 	@tests/kubernetes/cluster tools || $(call skip,can't install Kubernetes: see tests/kubernetes/tools)
-	$(SLOW_TESTS) --threads=1
+	$(MAKE) $(MIGD_FOURTH)-kubernetes
+	$(WITH_RELEASES) $(SLOW_TESTS) --threads=1
 
 part-releases:
 	@for commit in $(MISSING_RELEASES); do git cat-file -e $$commit || $(call skip,the history lacks commit $$commit); done

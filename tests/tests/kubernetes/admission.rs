@@ -12,7 +12,7 @@ fn pod(name: &str, fields: &str) -> String {
 }
 
 #[track_caller]
-fn assert_refused(output: &Output, reason: &str) {
+pub fn assert_refused(output: &Output, reason: &str) {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && errors.contains(reason), "{errors}");
 }

@@ -9,6 +9,8 @@ use tests::fixture::{REDIS_PORT, text};
 use tests::kubernetes::Cluster;
 use tests::{Load, load};
 
+use crate::migration::{REDIS, await_migrations, settled_pods, workload};
+
 const CONTAINERD_FILE: &str = "/etc/containerd/config.toml";
 const DAEMON_PID: &str = "pgrep -f '^/var/lib/migd-kubernetes/bin/migd daemon'";
 const UNINSTALL: [&str; 5] = ["helm", "uninstall", "migd", "--namespace=migd-system", "--wait"];
@@ -47,7 +49,7 @@ fn connect(cluster: &Cluster, name: &str) -> Load {
 }
 
 /// The nodes that respond to a node's daemon, those that don't, and those that hold the store.
-fn membership(cluster: &Cluster, node: &str) -> [String; 3] {
+pub fn membership(cluster: &Cluster, node: &str) -> [String; 3] {
     let list = cluster.try_script(&["on", node, "migd", "nodes", "--json"]).stdout;
     let list: Value = serde_json::from_slice(&list).unwrap_or_default();
     let nodes = list.as_array().cloned().unwrap_or_default();
@@ -59,7 +61,7 @@ fn membership(cluster: &Cluster, node: &str) -> [String; 3] {
 
 /// Waits for a state that takes several of the agents' rounds.
 #[track_caller]
-fn converge<T: PartialEq<U> + std::fmt::Debug, U: std::fmt::Debug>(expected: U, mut observe: impl FnMut() -> T) {
+pub fn converge<T: PartialEq<U> + std::fmt::Debug, U: std::fmt::Debug>(expected: U, mut observe: impl FnMut() -> T) {
     let deadline = Instant::now() + Duration::from_secs(300);
     loop {
         let found = observe();
@@ -85,6 +87,38 @@ fn upgrading_and_uninstalling_with_systemd() {
 #[ignore = "slow: starts a Kubernetes cluster"]
 fn upgrading_and_uninstalling_without_systemd() {
     pods_survive_an_upgrade_and_uninstalling_restores_the_nodes("none");
+}
+
+#[test]
+#[ignore = "slow: starts a Kubernetes cluster, and needs the programs and the chart of release 0.4.0"]
+fn the_pods_of_the_last_release_survive_its_upgrade_and_drains() {
+    let release = std::env::var("MIGD_FOURTH").expect("MIGD_FOURTH names the binary of release 0.4.0");
+    let release = release.strip_suffix("/migd").unwrap();
+    let cluster = Cluster::without_chart(&[("BINARIES", release)]);
+    assert!(cluster.command(&["chart"]).env("CHART", format!("{release}/chart")).status().unwrap().success());
+    cluster.script(&["load", "redis"]);
+    let spec = "{storageClassName: migd, accessModes: [ReadWriteOnce], resources: {requests: {storage: 64Mi}}}";
+    cluster.apply(&workload(
+        "StatefulSet",
+        &format!("volumeClaimTemplates: [{{metadata: {{name: data}}, spec: {spec}}}]"),
+        REDIS,
+    ));
+    let loads = [serve(&cluster, "bare", "a"), connect(&cluster, "app-0")];
+
+    cluster.script(&["update", tests::fixture::binary().parent().unwrap().to_str().unwrap()]);
+    cluster.script(&["chart", "--set=migration.tokenGrace=2s"]);
+    for node in ["a", "b"] {
+        cluster.drain(node);
+        await_migrations(&cluster, "Succeeded");
+        cluster.kubectl(&["uncordon", node]);
+        // The first drain has had the old CRD.
+        cluster.kubectl(&["apply", "--filename=/run/kube/chart/crds"]);
+    }
+    settled_pods(&cluster, 2, "a");
+    for load in loads {
+        load.must_progress();
+        load.stop().unwrap();
+    }
 }
 
 fn pods_survive_an_upgrade_and_uninstalling_restores_the_nodes(init: &str) {

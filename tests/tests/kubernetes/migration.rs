@@ -9,7 +9,7 @@ use serde_json::Value;
 use tests::kubernetes::Cluster;
 
 /// The specification of a redis pod, without its braces.
-const REDIS: &str = "runtimeClassName: migd, containers: [{name: redis, image: 'localhost/redis:1',
+pub const REDIS: &str = "runtimeClassName: migd, containers: [{name: redis, image: 'localhost/redis:1',
     readinessProbe: {tcpSocket: {port: 6379}, periodSeconds: 1, timeoutSeconds: 5},
     volumeMounts: [{name: data, mountPath: /data}]}]";
 const EMPTY_DIR: &str = "volumes: [{name: data, emptyDir: {}}]";
@@ -17,7 +17,7 @@ const SERVICE: &str =
     "{apiVersion: v1, kind: Service, metadata: {name: app}, spec: {selector: {app: app}, ports: [{port: 6379}]}}";
 
 /// A cluster whose new pods start on node a, until [`drain`].
-fn cluster() -> Cluster {
+pub fn cluster() -> Cluster {
     let cluster = Cluster::without_chart(&[]);
     cluster.script(&["chart", "--set=migration.tokenGrace=3s,migration.schedulingTimeout=5s"]);
     cluster.script(&["load", "redis"]);
@@ -26,15 +26,33 @@ fn cluster() -> Cluster {
     cluster
 }
 
-fn workload(kind: &str, fields: &str, pod: &str) -> String {
+pub fn workload(kind: &str, fields: &str, pod: &str) -> String {
     format!(
         "{{apiVersion: apps/v1, kind: {kind}, metadata: {{name: app}}, spec: {{{fields}, selector: {{matchLabels: {{app: app}}}},
           template: {{metadata: {{labels: {{app: app}}}}, spec: {{{pod}}}}}}}}}"
     )
 }
 
-fn bare_pod(spec: &str) -> String {
+pub fn bare_pod(spec: &str) -> String {
     format!("{{apiVersion: v1, kind: Pod, metadata: {{name: app, labels: {{app: app}}}}, spec: {{{spec}}}}}")
+}
+
+/// The specification of a pod whose container `main` sleeps and has these further fields, without its braces.
+pub fn idle(fields: &str) -> String {
+    format!(
+        "runtimeClassName: migd, terminationGracePeriodSeconds: 1,
+         containers: [{{name: main, image: 'localhost/busybox:1', command: [sleep, '9999'], {fields}}}]"
+    )
+}
+
+/// Runs a script in a pod's container `main`.
+pub fn inside(cluster: &Cluster, pod: &str, script: &str) -> String {
+    cluster.kubectl(&["exec", pod, "--container=main", "--", "sh", "-ec", script])
+}
+
+/// Runs kubectl with the words of a line.
+pub fn kubectl(cluster: &Cluster, line: &str) -> String {
+    cluster.kubectl(&Vec::from_iter(line.split(' ')))
 }
 
 fn try_drain(cluster: &Cluster, node: &str, option: &str) -> Result<(), String> {
@@ -43,7 +61,7 @@ fn try_drain(cluster: &Cluster, node: &str, option: &str) -> Result<(), String> 
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
 }
 
-fn drain(cluster: &Cluster, from: &str, to: &str) {
+pub fn drain(cluster: &Cluster, from: &str, to: &str) {
     cluster.kubectl(&["uncordon", to]);
     try_drain(cluster, from, "--timeout=3m").unwrap();
     assert_eq!(items(cluster, "pods").iter().find(|pod| pod["spec"]["nodeName"] == from), None);
@@ -76,7 +94,7 @@ pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
 
 /// Waits until only these pods are left, and checks that they are ordinary ones and have never restarted.
 #[track_caller]
-fn settled_pods(cluster: &Cluster, count: usize, node: &str) -> Vec<Value> {
+pub fn settled_pods(cluster: &Cluster, count: usize, node: &str) -> Vec<Value> {
     let is_marked = |pod: &Value| !pod["metadata"]["labels"]["migd.internal/migration"].is_null();
     wait_until("the former pods are gone", || !items(cluster, "pods").iter().any(is_marked));
     let pods = items(cluster, "pods");
@@ -345,7 +363,7 @@ fn python_loads_new_libraries_after_each_migration() {
          readinessProbe: {tcpSocket: {port: 80}, periodSeconds: 1, timeoutSeconds: 5}}]",
     ));
     cluster.wait_until_ready("pod/app");
-    let inside = |script| cluster.kubectl(&["exec", "app", "--", "sh", "-ec", script]);
+    let inside = |script| inside(&cluster, "app", script);
     let mut known = std::collections::HashMap::new();
     for (from, to) in [("a", "b"), ("b", "a"), ("a", "b")] {
         drain(&cluster, from, to);

@@ -8,97 +8,17 @@ use tests::fixture::text;
 use tests::kubernetes::Cluster;
 use tests::wait::eventually;
 
+use crate::migration::{items, kubectl, wait_until};
+use crate::specifications::{self, Case, OBJECTS, container, merge};
+
 const RUNTIMES: [&str; 2] = ["runc", "migd"];
 const IDLE: &str = "trap 'echo bye; exit 3' TERM; echo up; sleep 10000 & wait";
-
-const OBJECTS: &str = r#"
-{apiVersion: v1, kind: ConfigMap, metadata: {name: config}, data: {a: one, b: two}}
----
-{apiVersion: v1, kind: Secret, metadata: {name: secret}, stringData: {key: hidden}}"#;
-
-/// The name, the pod's fields, those of its container `main`, and a script whose output must be the same.
-fn cases() -> Vec<(&'static str, Value, Value, &'static str)> {
-    let other = |name: &str, script: &str, more: Value| merge(container(name, script), more);
-    let scratch = json!([{ "name": "v", "mountPath": "/v" }]);
-    let privileges = "id; grep -E '^(Cap|NoNewPrivs)' /proc/1/status; umask";
-    vec![
-        (
-            "plain",
-            json!({ "hostname": "own", "hostAliases": [{ "ip": "192.0.2.1", "hostnames": ["alias"] }],
-                    "dnsConfig": { "options": [{ "name": "ndots", "value": "2" }] } }),
-            json!({ "workingDir": "/new/dir", "env": [{ "name": "A", "value": "x y" },
-                    { "name": "B", "valueFrom": { "secretKeyRef": { "name": "secret", "key": "key" } } }] }),
-            "hostname; cat /etc/hostname /etc/resolv.conf; grep alias /etc/hosts; pwd; env | sort; id; grep ^Cap /proc/1/status
-             stat -fc %b /dev/shm; cat /proc/sys/net/ipv4/ip_unprivileged_port_start; pidof sleep | wc -w",
-        ),
-        (
-            "restricted",
-            json!({ "securityContext": { "runAsUser": 1000, "runAsGroup": 2000, "fsGroup": 3000, "supplementalGroups": [4000],
-                    "seccompProfile": { "type": "RuntimeDefault" },
-                    "sysctls": [{ "name": "net.ipv4.ip_local_port_range", "value": "20000 30000" }] },
-                    "volumes": [{ "name": "v", "emptyDir": {} }, { "name": "s", "secret": { "secretName": "secret", "defaultMode": 256 } }] }),
-            json!({ "securityContext": { "readOnlyRootFilesystem": true, "allowPrivilegeEscalation": false,
-                    "capabilities": { "drop": ["ALL"], "add": ["NET_ADMIN"] } },
-                    "volumeMounts": [scratch[0], { "name": "s", "mountPath": "/s" }] }),
-            "id; grep -E '^(Cap|NoNewPrivs)' /proc/1/status; touch /tmp/x; touch /v/x; stat -Lc '%a %u %g' /v /v/x /s/key; cat /s/key
-             unshare -U true; cat /proc/sys/net/ipv4/ip_local_port_range; echo >/dev/termination-log",
-        ),
-        (
-            "capabilities",
-            json!({}),
-            json!({ "securityContext": { "capabilities": { "drop": ["CHOWN"], "add": ["SYS_PTRACE"] } } }),
-            privileges,
-        ),
-        (
-            "projections",
-            json!({ "volumes": [{ "name": "c", "configMap": { "name": "config" } }, { "name": "v", "emptyDir": {} },
-                    { "name": "p", "projected": { "sources": [
-                        { "configMap": { "name": "config", "items": [{ "key": "b", "path": "deep/b", "mode": 448 }] } },
-                        { "downwardAPI": { "items": [{ "path": "ns", "fieldRef": { "fieldPath": "metadata.namespace" } }] } }] } }] }),
-            json!({ "volumeMounts": [{ "name": "c", "mountPath": "/c" }, { "name": "p", "mountPath": "/v/p" }, scratch[0],
-                    { "name": "c", "mountPath": "/etc/one", "subPath": "a" }, { "name": "c", "mountPath": "/v/two", "subPath": "b" }] }),
-            "ls /c /v /v/p /run/secrets/*/* /var/run/secrets/*/*; cat /c/* /etc/one /v/two /v/p/deep/b /v/p/ns; stat -Lc %a /v/p/deep/b; touch /c/a",
-        ),
-        (
-            "sidecars",
-            json!({ "volumes": [{ "name": "v", "emptyDir": {} }, { "name": "shm", "emptyDir": { "medium": "Memory", "sizeLimit": "128Mi" } }],
-                    "initContainers": [
-                        other("first", "mkdir /v/sub; echo once >>/v/sub/index.html", json!({ "volumeMounts": scratch })),
-                        other("side", "echo started >>/v/sub/index.html; exec httpd -f -h /v/sub", json!({ "volumeMounts": scratch,
-                            "restartPolicy": "Always", "startupProbe": { "tcpSocket": { "port": 80 }, "periodSeconds": 1 } })),
-                        other("second", "wget -O /v/seen 127.0.0.1", json!({ "volumeMounts": scratch }))] }),
-            json!({ "volumeMounts": [{ "name": "v", "mountPath": "/v", "readOnly": true }, { "name": "shm", "mountPath": "/dev/shm" },
-                    { "name": "v", "mountPath": "/sub", "subPath": "sub" }],
-                    "readinessProbe": { "httpGet": { "port": 80 }, "periodSeconds": 1 } }),
-            "cat /v/seen /sub/*; wget -qO- localhost; pidof httpd; touch /v/x; stat -fc %b /dev/shm",
-        ),
-        (
-            "hooks",
-            json!({ "volumes": [{ "name": "v", "emptyDir": {} }] }),
-            json!({ "volumeMounts": scratch, "tty": true, "stdin": true,
-                    "lifecycle": { "postStart": { "exec": { "command": ["sh", "-c", "echo started >>/v/hooks"] } },
-                                   "preStop": { "exec": { "command": ["sh", "-c", "echo stopping >>/v/hooks"] } } },
-                    "livenessProbe": { "exec": { "command": ["test", "-s", "/v/hooks"] }, "periodSeconds": 1, "timeoutSeconds": 10 } }),
-            "cat /v/hooks; readlink /proc/1/fd/0",
-        ),
-        ("shell", json!({}), json!({ "command": ["sh"], "stdin": true }), "stat -Lc %F /proc/1/fd/0 /proc/1/fd/1"),
-    ]
-}
-
-fn container(name: &str, script: &str) -> Value {
-    json!({ "name": name, "image": "localhost/busybox:1", "imagePullPolicy": "Never", "command": ["sh", "-c", script] })
-}
-
-fn merge(mut object: Value, more: Value) -> Value {
-    object.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-    object
-}
 
 /// Creates `NAME-runc` on node b, and `NAME-migd` on any node.
 fn create(cluster: &Cluster, name: &str, fields: &Value, main: &Value) {
     let pods = [json!({ "nodeName": "b" }), json!({ "runtimeClassName": "migd" })].into_iter().zip(RUNTIMES).map(|(own, runtime)| {
         let spec = json!({ "terminationGracePeriodSeconds": 5, "containers": [merge(container("main", IDLE), main.clone())] });
-        let metadata = json!({ "name": format!("{name}-{runtime}") });
+        let metadata = json!({ "name": format!("{name}-{runtime}"), "labels": { "app": "app", "runtime": runtime } });
         json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": merge(merge(spec, own), fields.clone()) })
     });
     cluster.apply(&json!({ "apiVersion": "v1", "kind": "List", "items": Vec::from_iter(pods) }).to_string());
@@ -116,45 +36,103 @@ fn expect(what: &str, expected: &str, mut seen: impl FnMut() -> String) {
     });
 }
 
-/// Migrates the pods of node a, and waits until only their successors are left.
-fn drain(cluster: &Cluster, names: &[&str]) {
-    cluster.kubectl(&["uncordon", "b"]);
-    cluster.drain("a");
-    cluster.kubectl(&["wait", "--timeout=5m", "--for=jsonpath={.status.phase}=Succeeded", "podmigrations", "--all"]);
-    for name in names {
-        cluster.wait_until_ready(&format!("pod/{name}-migd"));
-        assert_eq!(cluster.get(&[&format!("pod/{name}-migd")])["spec"]["nodeName"], "b");
-    }
-    cluster.kubectl(&["uncordon", "a"]);
+/// Migrates a node's migd pods, and waits until only their successors are left.
+fn drain(cluster: &Cluster, from: &str, to: &str) {
+    kubectl(cluster, &format!("uncordon {to}"));
+    kubectl(cluster, &format!("drain {from} --pod-selector=runtime=migd --force --delete-emptydir-data --timeout=5m"));
+    kubectl(cluster, "wait --timeout=5m --for=condition=Succeeded podmigrations --all");
+    wait_until("the former pods are gone", || kubectl(cluster, "get pods -l migd.internal/migration").is_empty());
+    assert_eq!(kubectl(cluster, &format!("get pods -l runtime=migd --field-selector=spec.nodeName!={to}")), "");
+}
+
+fn cluster() -> Cluster {
+    let cluster = crate::migration::cluster();
+    cluster.apply(OBJECTS);
+    cluster
+}
+
+fn start(cluster: &Cluster, cases: &[Case]) {
+    cases.iter().for_each(|(name, fields, main, _)| create(cluster, name, fields, main));
+    kubectl(cluster, "wait --timeout=3m --for=jsonpath={.status.containerStatuses[0].started}=true pods --all");
+}
+
+/// What the API, the EndpointSlices and the kubelets' resource metrics show of each pod, by its name.
+fn outside_views(cluster: &Cluster) -> Value {
+    let metrics =
+        ["a", "b"].map(|node| kubectl(cluster, &format!("get --raw /api/v1/nodes/{node}/proxy/metrics/resource")));
+    let slices = items(cluster, "endpointslices");
+    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+    let view = |pod: Value| {
+        let (name, status) = (pod["metadata"]["name"].as_str().unwrap(), &pod["status"]);
+        let containers = [list(&status["initContainerStatuses"]), list(&status["containerStatuses"])].concat();
+        let endpoints =
+            slices.iter().flat_map(|it| list(&it["endpoints"])).filter(|it| it["addresses"][0] == status["podIP"]);
+        let labels = format!(r#"{{container="main",namespace="{}",pod="{name}"}}"#, cluster.namespace());
+        let series = metrics.iter().flat_map(|it| it.lines()).filter_map(|line| Some(line.split_once(&labels)?.0));
+        let view = json!({
+            "status": [status["phase"], status["qosClass"]],
+            "conditions": Value::from_iter(list(&status["conditions"]).iter().map(|it| json!([it["type"], it["status"]]))),
+            "containers": Value::from_iter(containers.iter().map(|it| json!([it["name"], it["ready"], it["started"], it["restartCount"]]))),
+            "endpoints": Value::from_iter(endpoints.map(|it| json!([it["conditions"], it["hostname"]]))),
+            "metrics": Value::from_iter(series.filter(|name| !name.contains("swap"))),
+        });
+        (name.to_owned(), view)
+    };
+    items(cluster, "pods").into_iter().map(view).collect()
+}
+
+fn differences(cases: &[Case], view: impl Fn(&str, &str) -> String) -> String {
+    let of_case = |(name, .., script): &Case| {
+        let [runc, migd] = RUNTIMES.map(|runtime| view(&format!("{name}-{runtime}"), script));
+        (runc != migd).then(|| format!("--- {name} under runc: {runc}\n--- under migd: {migd}\n"))
+    };
+    cases.iter().filter_map(of_case).collect()
+}
+
+/// Returns how the pods differ from the inside, once they look the same from the outside.
+fn compare(cluster: &Cluster, cases: &[Case]) -> String {
+    eventually(|| {
+        let views = outside_views(cluster);
+        Some(differences(cases, |pod, _| views[pod].to_string())).filter(|it| !it.is_empty()).map_or(Ok(()), Err)
+    });
+    differences(cases, |pod, script| {
+        let seen = observe(cluster, pod, script);
+        assert!(pod.ends_with("migd") || seen.lines().count() > 1, "{pod}: {seen}");
+        seen
+    })
 }
 
 #[test]
 #[ignore = "slow: needs a Kubernetes cluster"]
-fn running_pods_look_as_under_runc_before_and_after_a_drain() {
-    let (cluster, cases) = (Cluster::without_chart(&[]), cases());
-    cluster.script(&["chart", "--set", "migration.tokenGrace=2s"]);
-    cluster.apply(OBJECTS);
-    cluster.kubectl(&["cordon", "b"]);
-    cases.iter().for_each(|(name, fields, main, _)| create(&cluster, name, fields, main));
-    cluster.kubectl(&["wait", "--timeout=3m", "--for=condition=Ready", "pods", "--all"]);
-    let compare = || {
-        let differences = cases.iter().filter_map(|(name, .., script)| {
-            let [runc, migd] = RUNTIMES.map(|runtime| observe(&cluster, &format!("{name}-{runtime}"), script));
-            assert!(runc.lines().count() > 2, "{name}: {runc}");
-            (runc != migd).then(|| format!("--- {name} under runc: {runc}\n--- under migd: {migd}\n"))
-        });
-        let differences = String::from_iter(differences);
-        assert!(differences.is_empty(), "{differences}");
-        check_streams(&cluster);
-    };
-    compare();
+fn running_pods_look_as_under_runc_before_and_after_two_drains() {
+    let (cluster, mut found) = (cluster(), String::new());
+    for cases in
+        [specifications::volumes(), specifications::settings(), specifications::combinations()].concat().chunks(11)
+    {
+        start(&cluster, cases);
+        found += &compare(&cluster, cases);
+        for (from, to) in [("a", "b"), ("b", "a")] {
+            drain(&cluster, from, to);
+            found += &compare(&cluster, cases).replace("under migd", &format!("after leaving {from}"));
+        }
+        kubectl(&cluster, "delete pods --all");
+    }
+    assert!(found.is_empty(), "{found}");
+}
+
+#[test]
+#[ignore = "slow: needs a Kubernetes cluster"]
+fn streams_tokens_updates_and_hooks_work_after_a_drain() {
+    let cluster = cluster();
+    start(&cluster, &specifications::combinations());
+    check_streams(&cluster);
     assert_eq!(cluster.kubectl(&["logs", "plain-migd"]), "up\n");
     let token = "cat /var/run/secrets/kubernetes.io/serviceaccount/token";
     let old_token = observe(&cluster, "plain-migd", token);
     observe(&cluster, "plain-migd", "echo kept >/layer");
 
-    drain(&cluster, &Vec::from_iter(cases.iter().map(|(name, ..)| *name)));
-    compare();
+    drain(&cluster, "a", "b");
+    check_streams(&cluster);
     expect("the writable layer", "kept", || observe(&cluster, "plain-migd", "cat /layer; echo later >/proc/1/fd/2"));
     expect("the log", "later", || cluster.kubectl(&["logs", "plain-migd"]));
     let new_token = cluster.kubectl(&["exec", "plain-migd", "--", "sh", "-c", token]);
