@@ -151,7 +151,7 @@ pub fn volumes() -> Vec<Case> {
             whole(),
             "exec >/v/open; ls -i /v/open >/inode; cp /bin/busybox /v; exec /v/busybox sleep 10000",
             "echo more >>/proc/1/fd/1; cat /v/open; stat -fc '%T %b' /v /dev/shm; stat -c %a /v
-             ls -i /v/open | cmp - /inode; grep -c '/busybox$' /proc/1/maps",
+             ls -i /v/open | cmp - /inode; grep -c ' /v/busybox' /proc/1/maps",
         ),
         case(
             "script",
