@@ -154,7 +154,24 @@ impl GatewayView {
     pub fn translator_for(&self, job: IpAddr, remote: IpAddr) -> Option<GatewayId> {
         let translator = self.translator.filter(|_| !self.routed.iter().any(|prefix| prefix.contains(&job)))?;
         let (_, is_translated) = self.destinations.iter().find(|(network, _)| network.contains(&remote))?;
-        is_translated.then_some(translator)
+        // A link-local server, such as a cloud's resolver, belongs to this node.
+        let is_remote = !matches!(remote, IpAddr::V4(address) if address.is_link_local());
+        match self.services.as_ref().filter(|_| *is_translated && is_remote) {
+            Some(table) if table.is_direct(remote) => None,
+            Some(table) => self.choose_gateway(job, table.egress_nodes()).or(Some(translator)),
+            None => is_translated.then_some(translator),
+        }
+    }
+
+    /// One of these nodes that is up. A job keeps its choice, and so its outside address, while they stay the same.
+    fn choose_gateway(&self, job: IpAddr, nodes: Vec<IpAddr>) -> Option<GatewayId> {
+        let is_up = |gateway: &GatewayId| self.gateways.contains(gateway) && !self.down.contains(gateway);
+        let up = Vec::from_iter(nodes.into_iter().map(GatewayId::of_node).filter(is_up));
+        let last_byte = match job {
+            IpAddr::V4(job) => job.octets()[3],
+            IpAddr::V6(job) => job.octets()[15],
+        };
+        Some(up[usize::from(last_byte).checked_rem(up.len())?])
     }
 
     /// This node's gateway, if `to` is a published port on one of the node's addresses.

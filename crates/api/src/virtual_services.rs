@@ -2,6 +2,8 @@
 //!
 //! The table is a directory with one JSON file per address. A shim reads only the files of the addresses that its job
 //! uses, so a large table costs it nothing, and neither a daemon nor the table's writer has to be running.
+//!
+//! The directory also names the hosts that have a route to the jobs, and the nodes that translate connections to others.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -11,6 +13,10 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use crate::transport::Transport;
+
+/// A directory with an empty file for each host.
+const DIRECT: &str = "direct";
+const EGRESS: &str = "egress.json";
 
 /// A port of a virtual address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +87,38 @@ impl ServiceTable {
             entries => entries?.collect::<io::Result<Vec<_>>>()?,
         };
         Ok(entries.iter().filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok()).collect())
+    }
+
+    /// Replaces the hosts that have a route to the jobs, so that connections to them aren't translated.
+    ///
+    /// # Errors
+    /// The directory can't be changed.
+    pub fn set_direct(&self, mut hosts: BTreeSet<IpAddr>) -> io::Result<()> {
+        let directory = self.0.join(DIRECT);
+        fs::create_dir_all(&directory)?;
+        for entry in fs::read_dir(&directory)?.flatten() {
+            if !entry.file_name().to_string_lossy().parse().is_ok_and(|host| hosts.remove(&host)) {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        hosts.iter().try_for_each(|host| fs::write(directory.join(host.to_string()), ""))
+    }
+
+    pub(crate) fn is_direct(&self, host: IpAddr) -> bool {
+        self.0.join(format!("{DIRECT}/{host}")).exists()
+    }
+
+    /// Replaces the addresses of the nodes whose gateways translate new connections. Without any, a job's own node does.
+    ///
+    /// # Errors
+    /// The directory can't be changed.
+    pub fn set_egress_nodes(&self, nodes: &BTreeSet<IpAddr>) -> io::Result<()> {
+        fs::create_dir_all(&self.0)?;
+        host::durable::replace_unsynced(&self.0.join(EGRESS), &host::json::to_vec(nodes)?)
+    }
+
+    pub(crate) fn egress_nodes(&self) -> Vec<IpAddr> {
+        fs::read(self.0.join(EGRESS)).ok().and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
     }
 
     fn file(&self, address: IpAddr) -> PathBuf {

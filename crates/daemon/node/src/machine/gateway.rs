@@ -1,7 +1,7 @@
 //! Applies the gateway's configuration to the kernel, and describes the result to the shims.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use api::{GatewayId, GatewayView, NodeAddress, Transport};
@@ -10,6 +10,8 @@ use node_net::gateway::{Gateway, GatewayRecord, GatewaySpec, Paths, PortForward}
 
 use super::node_nat::NatOptions;
 use crate::state_dir::write_json;
+
+const LINK_LOCAL: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(169, 254, 0, 0)), 16);
 
 /// What the cluster requires of this node's gateway.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -71,7 +73,11 @@ impl KernelGateway {
         view.nodes = peers().flat_map(addresses).collect();
         let inside = spec.jobs.iter().copied().chain(view.nodes.iter().copied().map(IpNet::from));
         let inside = inside.chain(nat.direct.iter().filter_map(|(address, length)| IpNet::new(*address, *length).ok()));
-        view.destinations = inside.map(|network| (network, false)).chain(paths.destinations()).collect();
+        // A node that masquerades its gateway does so for link-local servers too, as for its containers.
+        let is_masqueraded = |network: &IpNet| spec.through_node && *network == LINK_LOCAL;
+        let outside =
+            paths.destinations().filter(|(network, is_translated)| *is_translated || !is_masqueraded(network));
+        view.destinations = inside.map(|network| (network, false)).chain(outside).collect();
         view.nodes.extend(paths.own_addresses());
         view.services.clone_from(&nat.services);
         if record.is_some() {

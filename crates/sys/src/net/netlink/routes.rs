@@ -13,6 +13,7 @@ use super::{
 
 /// Length of `struct rtmsg` and of `struct ndmsg`.
 const HEADER_LEN: usize = 12;
+const RTA_VIA: u16 = 18;
 
 /// The path that this machine's own packets to an address take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -124,11 +125,48 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn add_source_rule(&mut self, from: Network, table: u32, priority: u32) -> io::Result<()> {
+        self.set_rule(&rule_message(from, table, priority), true)
+    }
+
+    /// Adds or removes the rule that selects a table for packets to a network.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn set_destination_rule(&mut self, to: Network, table: u32, priority: u32, is_present: bool) -> io::Result<()> {
+        let mut rule = rule_message(to, table, priority);
+        (rule.header.src_len, rule.header.dst_len, rule.attributes[0]) = (0, to.1, RuleAttribute::Destination(to.0));
+        self.set_rule(&rule, is_present)
+    }
+
+    fn set_rule(&mut self, rule: &RuleMessage, is_present: bool) -> io::Result<()> {
+        if !is_present {
+            return ignore_absent(self.exchange(Request::typed(libc::RTM_DELRULE, NLM_F_ACK, rule), |_, _| {}));
+        }
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
-        match self.exchange(Request::typed(libc::RTM_NEWRULE, flags, &rule_message(from, table, priority)), |_, _| {}) {
+        match self.exchange(Request::typed(libc::RTM_NEWRULE, flags, rule), |_, _| {}) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             other => other,
         }
+    }
+
+    /// The host routes of a table, without those whose gateway has another IP version.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn host_routes_in(&mut self, table: u32) -> io::Result<Vec<(IpAddr, Hop)>> {
+        let parse = |body: &[u8]| {
+            let to = ip_address(attribute(body, libc::RTA_DST)?)?;
+            let is_wanted =
+                word(attribute(body, libc::RTA_TABLE)?, 0)? == table && body[1] == Route::host(to, 0).prefix_length;
+            let device = word(attribute(body, libc::RTA_OIF).filter(|_| is_wanted)?, 0)?;
+            let gateway = attribute(body, libc::RTA_GATEWAY).and_then(ip_address);
+            let hop = gateway.map_or(Hop::Device(device), |address| Hop::Neighbour { device, address });
+            attribute(body, RTA_VIA).is_none().then_some((to, hop))
+        };
+        let mut routes = Vec::new();
+        let request = Request::new(libc::RTM_GETROUTE, NLM_F_DUMP, &[0; HEADER_LEN]);
+        self.exchange(request, |_, body| routes.extend(parse(body)))?;
+        Ok(routes)
     }
 
     /// Removes the rule of [`Netlink::add_source_rule`]; a missing rule is not an error.
@@ -136,8 +174,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn delete_source_rule(&mut self, from: Network, table: u32, priority: u32) -> io::Result<()> {
-        let request = Request::typed(libc::RTM_DELRULE, NLM_F_ACK, &rule_message(from, table, priority));
-        ignore_absent(self.exchange(request, |_, _| {}))
+        self.set_rule(&rule_message(from, table, priority), false)
     }
 }
 
