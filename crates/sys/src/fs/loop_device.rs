@@ -74,6 +74,16 @@ pub struct Attached {
     pub autoclear: bool,
 }
 
+/// Creates a device's file where the kernel doesn't, as in the `/dev` of a node that is itself a container.
+fn create_node(path: &Path) -> Option<()> {
+    let mounts = std::fs::read_to_string("/proc/self/mounts").ok()?;
+    let kind = mounts.lines().rev().find_map(|line| line.split_once(" /dev ")?.1.split(' ').next());
+    (kind != Some("devtmpfs")).then_some(())?;
+    let numbers = std::fs::read_to_string(Path::new("/sys/block").join(path.file_name()?).join("dev")).ok()?;
+    let minor = numbers.trim().split_once(':')?.1.parse().ok()?;
+    super::inodes::make_node(path.as_os_str(), libc::S_IFBLK, (LOOP_MAJOR, minor)).ok()
+}
+
 impl LoopDevice {
     /// Attaches an image to a free device, which is detached once this value is dropped and nothing else uses the
     /// device.
@@ -146,7 +156,12 @@ impl LoopDevice {
     /// # Errors
     /// As open(2).
     pub fn open(path: &Path) -> io::Result<LoopDevice> {
-        Ok(LoopDevice { file: File::options().read(true).write(true).open(path)?, path: path.to_owned() })
+        let open = || File::options().read(true).write(true).open(path);
+        let file = match open() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && create_node(path).is_some() => open(),
+            opened => opened,
+        };
+        Ok(LoopDevice { file: file?, path: path.to_owned() })
     }
 
     /// The device's path.
