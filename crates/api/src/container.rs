@@ -77,6 +77,9 @@ pub struct ContainerOptions {
     /// The `oom_score_adj` with which its programs start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oom_score_adjust: Option<i32>,
+    /// Whether an added container runs in the PID namespace of the job's first.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub shares_pids: bool,
 }
 
 impl fmt::Debug for ContainerOptions {
@@ -96,6 +99,7 @@ impl fmt::Debug for ContainerOptions {
             groups,
             capabilities,
             oom_score_adjust,
+            shares_pids,
         } = self;
         f.debug_struct("ContainerOptions")
             .field("entrypoint", entrypoint)
@@ -112,6 +116,7 @@ impl fmt::Debug for ContainerOptions {
             .field("groups", groups)
             .field("capabilities", capabilities)
             .field("oom_score_adjust", oom_score_adjust)
+            .field("shares_pids", shares_pids)
             .finish()
     }
 }

@@ -213,6 +213,11 @@ impl JobDefinition {
         options.into_iter().find_map(|(is_set, option)| is_set.then_some(option))
     }
 
+    /// Whether this container, or one that was added to it, has [`crate::ContainerOptions::shares_pids`].
+    pub fn shares_pids(&self) -> bool {
+        self.container.iter().any(|it| it.shares_pids) || self.added.iter().any(|it| it.definition.shares_pids())
+    }
+
     /// When the job is restarted.
     pub fn restart_policy(&self) -> RestartPolicy {
         match self.lifecycle.restart {

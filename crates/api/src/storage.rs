@@ -304,6 +304,9 @@ pub struct StorageSnapshot {
     /// The files in [`Bind`]s that the job uses: the index of the mount, the path in it, and a fingerprint.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub bound_files: Vec<(usize, crate::migration::FilePath, String)>,
+    /// In a request to restore: the checkpoint's packed `checkpoint::Offer`, whose libraries the target is to check.
+    #[serde(with = "crate::base64_bytes", skip_serializing_if = "Vec::is_empty")]
+    pub offer: Vec<u8>,
 }
 
 /// Those parts of a file's identity that a job depends on.
@@ -446,12 +449,15 @@ pub struct CopyView {
     /// Whether a running job keeps it as its standby copy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub standby: bool,
+    /// While it moves without a job: the target node, and the bytes sent so far.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sending: Option<(String, u64)>,
 }
 
 impl CopyView {
     /// Describes the copy at `path` on `node`.
     pub fn new(node: String, state: CopyStatus, path: String, since_ms: Option<u64>) -> Self {
-        Self { node, state, path, since_ms, standby: false }
+        Self { node, state, path, since_ms, standby: false, sending: None }
     }
 }
 

@@ -151,4 +151,8 @@ fn a_library_with_the_numbers_of_a_loaded_one_is_refused() {
     assert_says(&migd(&fixture, "move app A --dry-run", REFUSED), &cause);
     assert_says(&migd(&fixture, "move app A --ignore-file-identity", 0), &cause);
     assert_eq!(job.run("ctypes.CDLL('/srv/lib/sub/other.so')._handle == loaded._handle"), "True");
+    let file = fixture.path("app");
+    migd(&fixture, &format!("checkpoint app -o {file}"), 0);
+    assert_says(&migd(&fixture, &format!("restore {file}"), REFUSED), &cause);
+    migd(&fixture, &format!("restore {file} --ignore-file-identity"), 0);
 }

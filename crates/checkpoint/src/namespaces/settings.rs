@@ -44,9 +44,23 @@ type Values = BTreeMap<String, Vec<u8>>;
 
 impl OfferedSettings {
     /// Applies them to a target's new namespaces.
-    pub fn restore(&self, init: Pid) -> Result<()> {
-        restore(init, None, &self.sysctls)?;
-        restore_network(init, &self.network)
+    pub fn restore(&self, init: Pid) -> Result<Current> {
+        let rejected = restore(init, None, &self.sysctls)?;
+        restore_network(init, &self.network)?;
+        Ok(Current { announced: (!self.sysctls.is_empty()).then_some(rejected), ..Current::default() })
+    }
+
+    /// Tries the sysctls in new namespaces, and describes those that this machine rejects.
+    pub fn rejected(&self) -> io::Result<Vec<String>> {
+        // A new namespace has no other interface.
+        let on_loopback = |(path, value): &(String, ByteBuf)| match Vec::from_iter(path.split('/'))[..] {
+            ["net", family, table @ ("conf" | "neigh"), device, name] if !["all", "default"].contains(&device) => {
+                (format!("net/{family}/{table}/lo/{name}"), value.clone())
+            }
+            _ => (path.clone(), value.clone()),
+        };
+        let rejected = in_new_namespaces(|| Ok(write_all(&Vec::from_iter(self.sysctls.iter().map(on_loopback)))))?;
+        Ok(rejected.into_iter().map(|(index, error)| describe(&self.sysctls[index], &error)).collect())
     }
 }
 
@@ -112,9 +126,13 @@ pub(crate) fn changed_in(process: Pid, kinds: i32) -> io::Result<Vec<String>> {
 
 /// The values in a new namespace on this machine.
 fn pristine() -> io::Result<Values> {
+    in_new_namespaces(read_all)
+}
+
+fn in_new_namespaces<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     helper_thread::run("new namespace", || {
         namespaces::unshare(Namespaces::NETWORK | Namespaces::IPC)?;
-        read_all()
+        work()
     })
 }
 
@@ -146,6 +164,8 @@ pub(crate) struct Current {
     host: Option<HostNames>,
     values: Values,
     entries: Vec<Entry>,
+    /// The rejected sysctls of the offer, about which the preflight has warned. Earlier releases offer none.
+    announced: Option<Vec<String>>,
 }
 
 impl Current {
@@ -173,7 +193,12 @@ impl Current {
             |(path, value): &(String, ByteBuf)| self.values.get(path).is_some_and(|now| now == value.as_slice());
         let is_unchanged = host == self.host.as_ref() && settings.iter().all(is_set);
         if !is_unchanged {
-            restore(init, host, settings)?;
+            let is_new = |rejected: &String| self.announced.as_ref().is_some_and(|all| !all.contains(rejected));
+            if let Some(sysctl) = restore(init, host, settings)?.into_iter().find(is_new) {
+                return Err(Error::Refused(format!(
+                    "the target rejects {sysctl}, which the job has just set; try again"
+                )));
+            }
         }
         if is_unchanged && network == self.entries { Ok(()) } else { restore_network(init, network) }
     }
@@ -238,10 +263,10 @@ pub(crate) fn set(init: Pid, name: &str, value: &str) -> io::Result<()> {
     visit(init, KINDS, || fs::write(Path::new(ROOT).join(&path), value))
 }
 
-/// Gives a job's namespaces the names and settings of an image.
-pub(crate) fn restore(init: Pid, host: Option<&HostNames>, settings: &[(String, ByteBuf)]) -> Result<()> {
+/// Gives a job's namespaces the names and settings of an image. Describes the sysctls that this machine rejects.
+pub(crate) fn restore(init: Pid, host: Option<&HostNames>, settings: &[(String, ByteBuf)]) -> Result<Vec<String>> {
     if host.is_none() && settings.is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let restored = visit(init, KINDS, || {
         if let Some(wanted) = host
@@ -254,20 +279,29 @@ pub(crate) fn restore(init: Pid, host: Option<&HostNames>, settings: &[(String, 
                 fs::write(Path::new(ROOT).join("kernel/domainname"), &wanted.domain)?;
             }
         }
-        for (path, value) in settings {
-            let is_inside = !path.split('/').any(|part| part.is_empty() || part == "..");
-            let file = Path::new(ROOT).join(path);
-            if is_inside
-                && File::open(&file).and_then(|file| self::value(&file)).is_ok_and(|now| now != value.as_slice())
-                && let Err(error) = fs::write(&file, value)
-            {
-                // The target's kernel may have a lower limit.
-                tracing::warn!(%error, path, "failed to restore a sysctl of the job");
-            }
-        }
-        Ok(())
+        let rejected = write_all(settings).into_iter().map(|(index, error)| describe(&settings[index], &error));
+        Ok(rejected.inspect(|sysctl| tracing::warn!(sysctl, "failed to restore a sysctl of the job")).collect())
     });
     restored.map_err(|error| Error::system("restoring the job's namespace settings", error))
+}
+
+/// Writes sysctls of the calling thread's namespaces, and returns the failures by their index.
+fn write_all(settings: &[(String, ByteBuf)]) -> Vec<(usize, io::Error)> {
+    let write = |index: usize| {
+        let (path, wanted) = &settings[index];
+        if path.split('/').any(|part| part.is_empty() || part == "..") {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        let file = Path::new(ROOT).join(path);
+        if value(&File::open(&file)?)? == wanted.as_slice() { Ok(()) } else { fs::write(file, wanted) }
+    };
+    // A later one may set the bounds of an earlier one, as `ip_unprivileged_port_start` does for the local ports.
+    let failed = Vec::from_iter((0..settings.len()).filter(|index| write(*index).is_err()));
+    failed.into_iter().filter_map(|index| Some((index, write(index).err()?))).collect()
+}
+
+fn describe((path, value): &(String, ByteBuf), error: &io::Error) -> String {
+    format!("{}={} ({})", path.replace('/', "."), String::from_utf8_lossy(value).trim(), error.kind())
 }
 
 /// Restores the addresses, routes and rules in a process's network namespace. Images of earlier releases have none.

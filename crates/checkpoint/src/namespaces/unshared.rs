@@ -169,7 +169,7 @@ pub(crate) fn restore(
 fn fill(pid: Pid, content: &NamespaceContent) -> Result<()> {
     match content {
         NamespaceContent::Nothing | NamespaceContent::Network { is_up: false, .. } => Ok(()),
-        NamespaceContent::Host(names) => settings::restore(pid, Some(names), &[]),
+        NamespaceContent::Host(names) => settings::restore(pid, Some(names), &[]).map(drop),
         NamespaceContent::Ipc(system_v, queues) => {
             sysv::restore(pid, system_v)?;
             let made = descriptors::make_queues(queues, pid);

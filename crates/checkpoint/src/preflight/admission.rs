@@ -37,6 +37,12 @@ impl Offer {
         evaluate(self, Pid::this(), sys::process::can_choose_timer_ids()).mismatches
     }
 
+    /// The job's sysctls that would keep their defaults on this machine, each with its value and the cause.
+    pub fn rejected_sysctls(&self) -> Vec<String> {
+        // A machine that can't create namespaces refuses the job later.
+        self.file_details.settings.rejected().unwrap_or_default()
+    }
+
     /// Why [`crate::Target::create`] refuses this offer in this sandbox.
     pub fn mismatches_in(&self, sandbox: &Sandbox) -> Vec<Mismatch> {
         evaluate(self, sandbox.inside().init, sandbox.inside().chooses_timer_ids).mismatches

@@ -83,7 +83,10 @@ pub(crate) fn view(node: &StorageContext, volume: &VolumeRecord, copy: &VolumeCo
         Standing::Partial => CopyStatus::Partial,
     };
     let since_ms = copy.complete_until_ms(&record).filter(|_| state != CopyStatus::Current);
-    Ok(CopyView::new(node.name.clone(), state, node.volumes.path(&location(volume))?.display().to_string(), since_ms))
+    let path = node.volumes.path(&location(volume))?.display().to_string();
+    let mut view = CopyView::new(node.name.clone(), state, path, since_ms);
+    view.sending = node.transfers.progress_of(&volume.id);
+    Ok(view)
 }
 
 /// The job of this node that runs on its copy, or is about to.

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::{Shutdown, TcpStream};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use tokio::sync::{Notify, RwLock, watch};
@@ -56,6 +57,8 @@ pub struct Transfers {
     standby_links: Mutex<HashMap<String, Weak<StandbyLink>>>,
     gates: Mutex<HashMap<(String, String), Weak<Gate>>>,
     incoming: Mutex<Vec<Weak<Incoming>>>,
+    /// The target and the bytes sent of each volume that moves without a job, by its ID.
+    fetches: Mutex<HashMap<String, (String, Weak<AtomicU64>)>>,
     /// Wakes [`super::binds::sweep`].
     pub job_removed: Notify,
 }
@@ -64,6 +67,21 @@ impl Transfers {
     /// The planners.
     pub(crate) fn planners(&self) -> MutexGuard<'_, HashMap<String, Outgoing>> {
         self.planners.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Registers the fetch of a volume while the result exists, which takes the bytes sent.
+    pub(crate) fn track(&self, volume: &str, target: &str) -> impl FnMut(u64) + Send + use<> {
+        let (sent, mut all) =
+            (Arc::new(AtomicU64::new(0)), self.fetches.lock().unwrap_or_else(PoisonError::into_inner));
+        all.retain(|_, (_, sent)| sent.strong_count() > 0);
+        all.insert(volume.to_owned(), (target.to_owned(), Arc::downgrade(&sent)));
+        move |bytes| sent.store(bytes, Ordering::Relaxed)
+    }
+
+    /// See [`api::CopyView::sending`].
+    pub(crate) fn progress_of(&self, volume: &str) -> Option<(String, u64)> {
+        let (target, sent) = self.fetches.lock().unwrap_or_else(PoisonError::into_inner).get(volume)?.clone();
+        Some((target, sent.upgrade()?.load(Ordering::Relaxed)))
     }
 
     /// The gate for a job's transfers to node `target`.

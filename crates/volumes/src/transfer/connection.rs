@@ -131,15 +131,15 @@ impl Connection {
     /// Reports progress, and lets the pacer delay or cancel the sending of `bytes`. Call it only between messages, so
     /// that an abort can follow.
     pub fn pace(&mut self, bytes: u64) -> Result<()> {
-        if !self.is_paced {
-            let Counted { held, pause, .. } = self.stream.get_mut();
-            pause.iter_mut().for_each(|pause| pause.step(held.as_ref().map_or(0, Vec::len)));
-            return Ok(());
-        }
         if self.reported.elapsed() >= PROGRESS_INTERVAL {
             self.reported = Instant::now();
             let sent = self.bytes();
             (self.progress)(sent);
+        }
+        if !self.is_paced {
+            let Counted { held, pause, .. } = self.stream.get_mut();
+            pause.iter_mut().for_each(|pause| pause.step(held.as_ref().map_or(0, Vec::len)));
+            return Ok(());
         }
         (self.pacer)(bytes).map_err(StorageError::Cancelled)
     }

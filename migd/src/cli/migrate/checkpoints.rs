@@ -203,7 +203,7 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
     let (client, node) = target.client_for_run();
     let path = args.file.clone();
     let read = tokio::task::spawn_blocking(move || read(&path)).await?;
-    let (file, Metadata { cluster, record, storage }, spec) = match read {
+    let (mut file, Metadata { cluster, record, storage }, spec) = match read {
         Ok(read) => read,
         Err(FileError::Unreadable(error)) => {
             return Err(error).with_context(|| format!("can't read {}", args.file.display()));
@@ -220,6 +220,8 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
     let mut storage = storage.unwrap_or_default();
     if args.ignore_file_identity {
         storage.identities.clear();
+    } else {
+        storage.offer = file.offer()?.process;
     }
     let begin = async {
         if let Some(archive) = file.volumes() {

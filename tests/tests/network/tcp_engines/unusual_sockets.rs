@@ -1,8 +1,11 @@
 //! Unusual sockets and settings either migrate with their behavior, or are refused by the dry run.
 
 use std::io::ErrorKind;
-use std::net::TcpStream;
+use std::net::{TcpStream, UdpSocket};
+use std::time::Duration;
 
+use sys::libc::{AF_INET, IPPROTO_TCP, SOCK_RAW};
+use sys::socket::socket;
 use tests::Fixture;
 use tests::python::{Python, assert_says};
 use tests::wait::wait_until;
@@ -21,7 +24,22 @@ def sysctl(name, value):
 
 #[test]
 fn each_is_kept_or_refused() {
-    tests::cases!(&Fixture::new(); shared_ports, added_addresses, closed_connections, owner, sysctls, refusals, send_options, option_effects, refused_options, addressed_send);
+    tests::cases!(&Fixture::new(); shared_ports, added_addresses, closed_connections, owner, sysctls, refusals, send_options, option_effects, routing_options, refused_options, addressed_send);
+}
+
+#[test]
+fn a_move_warns_about_a_sysctl_that_the_target_rejects() {
+    let fixture = Fixture::new();
+    let mut job = start(&fixture, USER);
+    job.run("sysctl('../kernel/msgmax', '999'); sysctl('ipv4/ip_unprivileged_port_start', '9')");
+    job.run("sysctl('ipv4/ip_local_port_range', '200 300')");
+    fixture.sh("B", "mount --bind -o ro /proc/sys/kernel /proc/sys/kernel");
+    for command in ["move job B --dry-run", "move job B"] {
+        let said = refused(&fixture, command, 0);
+        assert_says(&said, &["node B rejects the job's sysctl kernel.msgmax=999"]);
+        assert_eq!(said.matches("rejects").count(), 1, "{said}");
+    }
+    assert_eq!(job.run("open('/proc/sys/net/ipv4/ip_local_port_range').read().split()"), "['200', '300']");
 }
 
 fn start(fixture: &Fixture, engine: &str) -> Python {
@@ -143,6 +161,40 @@ fn option_effects(fixture: &Fixture) {
         assert_eq!(job.run("effects.observe()"), expected, "{engine}");
         let outsider = fixture.client().run(|| TcpStream::connect((address, 81)));
         assert_eq!(outsider.unwrap_err().kind(), ErrorKind::ConnectionRefused, "{engine}");
+    }
+}
+
+/// The client's raw socket shows the don't-fragment bit of each segment.
+fn routing_options(fixture: &Fixture) {
+    let mut job = start(fixture, USER);
+    job.run(include_str!("../../../programs/option_effects.py"));
+    job.run("IP_MTU_DISCOVER = 10; listeners = listen(80), listen(81, (0, IP_MTU_DISCOVER, 0))");
+    let address = fixture.lab.jobs("A").unwrap().iter().find(|it| it.exit.is_none()).unwrap().address;
+    let _clients = [80, 81].map(|port| fixture.client().run(|| TcpStream::connect((address, port))).unwrap());
+    job.run("accepted = [listener.accept()[0] for listener in listeners]");
+    for (node, engine) in [("B", USER), ("A", KERNEL), ("B", USER)] {
+        migd(fixture, &format!("move job {node} --tcp {engine}"));
+        let raw = fixture.client().run(|| socket(AF_INET, SOCK_RAW, IPPROTO_TCP)).map(UdpSocket::from).unwrap();
+        raw.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        let has_bit = [0, 1].map(|index| {
+            job.run(&format!("accepted[{index}].send(b'mark {index}')"));
+            let mut packet = [0; 256];
+            loop {
+                let length = raw.recv(&mut packet).unwrap();
+                if packet[..length].ends_with(format!("mark {index}").as_bytes()) {
+                    return packet[6] & 0x40 != 0;
+                }
+            }
+        });
+        assert_eq!(has_bit, [true, false], "{engine}");
+        // The job's default route has no gateway either, so it is removed meanwhile.
+        job.run(
+            "default = os.popen('ip route show default').read()
+assert os.system('ip route add 192.0.2.0/24 via 198.51.100.1 dev eth0 onlink && ip route del default') == 0
+direct = [connect(new((1, socket.SO_DONTROUTE, 1)), (to, 80)) for to in ('127.0.0.1', '192.0.2.1')]
+assert os.system('ip route del 192.0.2.0/24 && ip route add ' + default) == 0",
+        );
+        assert_eq!(job.run("direct"), "['connected', 'ENETUNREACH']", "{engine}");
     }
 }
 

@@ -143,6 +143,7 @@ pub async fn restore(
     refuse_old_store_server(node).await?;
     let (record, is_new) = ensure_record(node, &record).await?;
     let target = NodeAddress { name: target.name, peer: target.peer, hops: target.hops };
+    let needs = std::mem::take(&mut snapshot.offer);
     let offered = async {
         let storage = prepare_files(&node.peers, &target, &record, snapshot, allow_stale_ms).await?;
         if let Some(definition) = definition.as_ref().filter(|definition| definition.essential_option().is_some()) {
@@ -165,6 +166,14 @@ pub async fn restore(
         let refused = |found: Vec<Obstacle>| {
             obstacles::into_error(&format!("node {} refuses job {}", target.name, record.name), &found)
         };
+        let checks_libraries = !needs.is_empty() && !offer.storage.ignore_file_identity;
+        if checks_libraries && node.peers.supports(target.peer, Feature::Lineage).await? {
+            let request = request::Admit(Box::new(offer.clone()), needs.into());
+            if let Some(found) = super::preflight::check_copy(node, &target, request).await?.pop() {
+                let remedy = "restore the job on another node, or accept the risk: add --ignore-file-identity";
+                return Err(refused(vec![found.remedy(remedy.to_owned())]));
+            }
+        }
         source::offer(&node.peers, &target, offer).await?.map_err(refused)
     };
     match offered.await {

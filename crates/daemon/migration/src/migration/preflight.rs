@@ -221,6 +221,9 @@ pub(crate) async fn check(
         // That node can't decode some of these.
         checked.report.obstacles.push(participants.obstacle(Reason::UnknownOption(option)));
         return Ok(checked);
+    } else if !features.has(Feature::SharedPids) && definition.as_ref().is_some_and(api::JobDefinition::shares_pids) {
+        let reason = Reason::OldTarget("can't restore containers that share a PID namespace");
+        checked.report.obstacles.push(participants.obstacle(reason));
     } else if !features.has(Feature::Balance) && !constraints.is_empty() {
         checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(obstacles::NO_CONSTRAINTS)));
     } else if !features.has(Feature::Services)
@@ -297,7 +300,8 @@ pub(crate) async fn check(
         Ok::<_, ApiError>(Ok(Some((departure, planned))))
     };
     let (admission, plan) = tokio::join!(admission, plan);
-    let Admission { obstacles, mut mismatches, avoided_by, store_latency, socket_memory_max } = admission?;
+    let Admission { obstacles, mut mismatches, avoided_by, store_latency, socket_memory_max, notes } = admission?;
+    checked.report.notes.extend(notes);
     checked.store_latency = store_latency;
     if let Some(other) = avoided_by {
         node.placement.note_avoided(&participants.job, &target.name, &other);
@@ -332,7 +336,7 @@ pub(crate) async fn check(
     Ok(checked)
 }
 
-/// Repeats the target's search for [`libraries`], now that it has the job's volumes.
+/// Has the target search for [`libraries`], once it has the job's volumes.
 ///
 /// # Errors
 /// If the target doesn't respond.

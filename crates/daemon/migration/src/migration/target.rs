@@ -55,12 +55,15 @@ pub async fn admit(node: &Arc<MigrationContext>, offer: &MoveOffer, needs: Vec<u
     let (storage, job, target) = (offer.storage.clone(), offer.spec.name.clone(), node.name.clone());
     let found = tokio::task::spawn_blocking(move || match needs.as_slice() {
         // Shims of earlier releases send no requirements.
-        [] => Ok((Vec::new(), None)),
-        needs => checkpoint::Offer::from_bytes(needs)
-            .map(|needs| (needs.mismatches(), super::libraries::obstacle(&needs, &storage, &job, &target))),
+        [] => Ok(Default::default()),
+        needs => checkpoint::Offer::from_bytes(needs).map(|needs| {
+            (needs.mismatches(), needs.rejected_sysctls(), super::libraries::obstacle(&needs, &storage, &job, &target))
+        }),
     });
-    let (mismatches, library) = found.await.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
+    let (mismatches, sysctls, library) = found.await.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
+    let note = |sysctl| format!("node {} rejects the job's sysctl {sysctl}, so it returns to its default", node.name);
     Ok(Admission {
+        notes: sysctls.iter().map(note).collect(),
         obstacles: refusal.into_iter().map(|reason| obstacle(node, offer, reason)).chain(library).collect(),
         mismatches,
         avoided_by,

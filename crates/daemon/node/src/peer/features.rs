@@ -46,6 +46,8 @@ pub enum Feature {
     JournaledFetch = 20,
     /// The lineage and rank of copies, and `migd volume revert`.
     Lineage = 21,
+    /// [`api::ContainerOptions::shares_pids`].
+    SharedPids = 22,
 }
 
 /// The features that a peer has. Release 0.1.0 has none.
@@ -55,7 +57,7 @@ pub struct Features(u32);
 
 impl Features {
     /// Those of this release.
-    pub const OWN: Features = Features::up_to(Feature::Lineage);
+    pub const OWN: Features = Features::up_to(Feature::SharedPids);
 
     pub(crate) const fn up_to(last: Feature) -> Features {
         Features(last as u32)

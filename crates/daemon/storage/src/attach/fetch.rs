@@ -243,8 +243,10 @@ pub async fn send(node: &Arc<StorageContext>, id: &str, target: &NodeAddress) ->
         Ok(departure) => departure,
         Err(obstacle) => return Ok(vec![obstacle]),
     };
+    let progress = node.transfers.track(id, &target.name);
     let (obstacles, storage) = departure
         .with(|planner| {
+            planner.on_progress(progress);
             let steps: [fn(&mut _) -> _; 3] =
                 [Planner::lock, |planner| planner.plan(Vec::new()), |planner| planner.finish(Vec::new())];
             (

@@ -219,6 +219,11 @@ impl Planner {
         self.conclude(locked)
     }
 
+    /// Has the bytes sent so far reported periodically, in the last round too.
+    pub(crate) fn on_progress(&mut self, progress: impl FnMut(u64) + Send + 'static) {
+        self.transfer.on_progress(progress);
+    }
+
     /// Copies in rounds while the job runs, until little is left. `progress` gets the round and the bytes sent.
     pub fn copy(&mut self, progress: impl Fn(u32, u64) + Clone + Send + 'static) -> Vec<Obstacle> {
         if let Err(error) = self.send_birth_times() {
@@ -246,6 +251,7 @@ impl Planner {
             }
             before = round.read_bytes;
         }
+        self.transfer.on_progress(drop);
         if took > ROUND_MAX && !is_converged {
             self.reasons.push(Reason::FilesTooSlow { round_s: took.as_secs() });
         }

@@ -431,13 +431,20 @@ impl Reader {
     /// # Errors
     /// See [`FileError`].
     pub fn spec(&mut self) -> Result<Vec<u8>, FileError> {
+        Ok(self.offer()?.spec)
+    }
+
+    /// The offer with which the job's frames begin.
+    ///
+    /// # Errors
+    /// See [`FileError`].
+    pub fn offer(&mut self) -> Result<handoff::message::Offer, FileError> {
         self.rewind()?;
-        let spec = match self.next_frame()? {
-            Some((Message::Offer(offer), _)) => offer.spec,
-            _ => return Err(FileError::Damaged { at: HEADER_BYTES, what: "the offer is missing".into() }),
+        let Some((Message::Offer(offer), _)) = self.next_frame()? else {
+            return Err(FileError::Damaged { at: HEADER_BYTES, what: "the offer is missing".into() });
         };
         self.rewind()?;
-        Ok(spec)
+        Ok(offer)
     }
 
     fn rewind(&mut self) -> io::Result<()> {

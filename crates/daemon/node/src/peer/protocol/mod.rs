@@ -109,6 +109,9 @@ pub struct Admission {
     /// How many bytes of socket data that node would take.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket_memory_max: Option<u64>,
+    /// What would change for the job on that node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 /// Response to [`Ping`](super::request::Ping).
