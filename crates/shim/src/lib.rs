@@ -189,7 +189,8 @@ impl Shared {
     fn enter_cgroup(&self) -> anyhow::Result<()> {
         let spec = &self.file.spec;
         let limits = &spec.isolation.limits;
-        match ServiceCgroup::find().map(|service| service.enter_job(&spec.id, limits)) {
+        let loans = cgroups::Loans::new(&self.file.control.with_file_name(""), &spec.name);
+        match ServiceCgroup::find().map(|service| service.enter_job(&spec.id, limits)?.borrow(loans)) {
             Some(Ok(group)) => {
                 drop(self.group.set(group));
                 if let Err(error) = netplane::hook_keepalive_options() {
@@ -362,6 +363,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
         shared.publish(ShimEvent::Failed(api_error(&error)));
         None
     });
+    shared.each_cgroup(JobCgroup::restore_lenders_limits);
     // Clients get the final event before the process exits.
     control.finish();
     // Clean up last, so that a job that migrates back doesn't have to wait for it.

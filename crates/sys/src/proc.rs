@@ -483,6 +483,25 @@ pub fn cgroup_directory(own: &str, mounts: &str) -> Option<PathBuf> {
     Some(Path::new(point).join(below))
 }
 
+/// The directories with the path of a v2 cgroup in those v1 hierarchies that account for resources. They need not exist.
+/// There are none unless the machine has systemd's hybrid layout.
+pub fn cgroup_namesakes(unified: &Path) -> impl Iterator<Item = PathBuf> {
+    let root = Path::new("/sys/fs/cgroup");
+    let hierarchies = ["cpu", "cpuacct", "memory", "pids", "blkio"].into_iter().map(|name| root.join(name));
+    hierarchies.filter_map(move |hierarchy| Some(hierarchy.join(unified.strip_prefix(root.join("unified")).ok()?)))
+}
+
+/// The files to which a PID is written to move it into a v2 cgroup, and into its existing [namesakes](cgroup_namesakes).
+pub fn cgroup_member_files(unified: &Path) -> impl Iterator<Item = PathBuf> {
+    let namesakes = cgroup_namesakes(unified).filter(|directory| directory.exists());
+    std::iter::once(unified.to_owned()).chain(namesakes).map(|directory| directory.join("cgroup.procs"))
+}
+
+/// Writes a PID to the [`cgroup_member_files`].
+pub fn enter_cgroup(unified: &Path, process: Pid) -> io::Result<()> {
+    cgroup_member_files(unified).try_for_each(|file| std::fs::write(file, process.to_string()))
+}
+
 /// [`Proc::namespace`] for a PID in the caller's namespace.
 pub fn namespace(pid: Pid, name: &str) -> io::Result<u64> {
     Proc::own().namespace(Task::Process(pid.as_raw().unsigned_abs()), name)

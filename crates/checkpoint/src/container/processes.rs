@@ -20,8 +20,8 @@ pub(crate) struct Placement {
     pub role: Role,
     /// Whether init's mount namespace is a [hub], which the process has to leave.
     pub has_hub: bool,
-    /// The owner's fd of the `cgroup.procs` of a container that has its own cgroup.
-    pub cgroup: Option<i32>,
+    /// The owner's fds of the `cgroup.procs` files of a container that has its own cgroup.
+    pub cgroup: Vec<i32>,
 }
 
 /// The PID namespace of a new process.
@@ -29,17 +29,18 @@ pub(crate) struct Placement {
 pub(crate) enum Role {
     /// Init's.
     Job,
-    /// A new one: the process is PID 1 of the container with this root.
-    Main(PathBuf),
-    /// That of the container whose PID 1 has this PID in the job.
+    /// The process is the main one of the container with this root. It is PID 1 of a new namespace, unless it shares that
+    /// of the process with this PID in the job.
+    Main { root: PathBuf, shares_with: Option<i32> },
+    /// That of the container whose main process has this PID in the job.
     Beside(i32),
 }
 
 /// What a new process does before it drops its privileges.
 struct Entry {
     placement: Placement,
-    cgroup: Option<File>,
-    /// A pidfd for [`Role::Beside`].
+    cgroup: Vec<File>,
+    /// A pidfd of the process that the role names.
     main: Option<OwnedFd>,
     directory: PathBuf,
 }
@@ -57,12 +58,12 @@ impl Placement {
         (mut launch, mut options): (Launch, LaunchOptions),
         start: impl FnOnce(Launch, LaunchOptions) -> io::Result<Pid>,
     ) -> io::Result<Pid> {
-        let cgroup = self.cgroup.map(|number| pidfd_getfd(owner, number).map(File::from)).transpose()?;
+        let cgroup = self.cgroup.iter().map(|fd| pidfd_getfd(owner, *fd).map(File::from)).collect::<io::Result<_>>()?;
         let join = |process: &OwnedFd| namespaces::enter_namespaces(process.as_fd(), libc::CLONE_NEWPID);
         let main = match self.role {
             Role::Job => return start(launch, options),
-            Role::Main(_) => namespaces::unshare(Namespaces::PID).map(|()| None)?,
-            Role::Beside(main) => Some(pidfd_open(Pid::from_raw(main))?),
+            Role::Main { shares_with: None, .. } => namespaces::unshare(Namespaces::PID).map(|()| None)?,
+            Role::Main { shares_with: Some(main), .. } | Role::Beside(main) => Some(pidfd_open(Pid::from_raw(main))?),
         };
         main.as_ref().map_or(Ok(()), join)?;
         // The directory is a path of the container's namespace.
@@ -79,12 +80,12 @@ impl Placement {
 impl Entry {
     fn enter(self) -> io::Result<()> {
         let Entry { placement: Placement { role, has_hub, .. }, mut cgroup, main, directory } = self;
-        cgroup.as_mut().map_or(Ok(()), |processes| processes.write_all(b"0"))?;
-        if let Role::Main(root) = &role {
+        cgroup.iter_mut().try_for_each(|processes| processes.write_all(b"0"))?;
+        if let Role::Main { root, .. } = &role {
             let top = hub::pin("/")?;
             system::mount_proc(root)?;
             namespaces::change_root(top.as_fd())?;
-            cgroup.map_or(Ok(()), |_| namespaces::unshare(Namespaces::CGROUP))?;
+            cgroup.first().map_or(Ok(()), |_| namespaces::unshare(Namespaces::CGROUP))?;
             if has_hub {
                 hub::leave(root)?;
             }

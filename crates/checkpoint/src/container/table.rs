@@ -18,6 +18,8 @@ pub(crate) struct Entry {
     pub main: Option<u32>,
     /// The directory of its cgroup, unless that is init's.
     pub cgroup: Option<PathBuf>,
+    /// Whether it runs in the PID namespace of the first container.
+    pub shares_pids: bool,
     /// The limits with which its programs start.
     pub limits: ResourceLimits,
     /// Their `oom_score_adj`, unless that is init's.
@@ -67,7 +69,7 @@ impl Containers {
         self.lock().entries.get(root).cloned()
     }
 
-    /// The added container whose PID 1 has this PID in the job.
+    /// The added container whose main process has this PID in the job.
     pub fn added_with(&self, main: u32) -> Option<(PathBuf, Entry)> {
         let table = self.lock();
         let found = table.entries.iter().skip(1).find(|(_, entry)| entry.main == Some(main));

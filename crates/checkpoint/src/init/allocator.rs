@@ -51,7 +51,10 @@ impl Allocator {
         let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let (own, jobs) = (read("/proc/self/cgroup"), read(&format!("/proc/{init}/cgroup")));
         let group = (own != jobs).then(|| sys::proc::cgroup_directory(&jobs, &read("/proc/self/mountinfo"))).flatten();
-        Allocator { group: group.filter(|group| group.join("memory.current").exists()), states: Mutex::default() }
+        let is_charged = |group: &PathBuf| {
+            sys::proc::cgroup_member_files(group).any(|file| file.with_file_name("memory.stat").exists())
+        };
+        Allocator { group: group.filter(is_charged), states: Mutex::default() }
     }
 
     /// Allocates parts of a file that the caller is about to write, in an added container's `cgroup` or else in init's.
@@ -86,7 +89,7 @@ impl State {
             let mut command = Command::new("/proc/self/exe");
             let process = command.args(["init", COMMAND]).stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).spawn()?;
             let helper = Helper { process, socket };
-            fs::write(group.join("cgroup.procs"), helper.process.id().to_string())?;
+            sys::proc::enter_cgroup(group, Pid::from_raw(helper.process.id().cast_signed()))?;
             *self = State::Running(helper);
         }
         let State::Running(Helper { socket, .. }) = self else { return Ok(()) };

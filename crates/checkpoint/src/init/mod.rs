@@ -317,7 +317,7 @@ impl Init<'_> {
 
     /// Fails with `ESRCH` if the job has exited.
     fn start_auxiliary(&mut self, spawn: Spawn, status: i32) -> io::Result<Pid> {
-        let is_container = matches!(spawn.placement.role, Role::Main(_));
+        let is_container = matches!(spawn.placement.role, Role::Main { .. });
         if self.root.is_none() && !is_container {
             return Err(io::Error::from_raw_os_error(sys::libc::ESRCH));
         }

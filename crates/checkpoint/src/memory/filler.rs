@@ -23,6 +23,7 @@ use super::layout::{
 };
 use super::mapping::{self, ObjectFiles};
 use super::ranges::{Span, SpanSet};
+use super::reopened::Reopened;
 use super::stubs::{Script, Stubs};
 use super::{MemoryChunk, PAGE};
 use crate::init::allocator::Allocator;
@@ -111,8 +112,10 @@ impl Filler {
         let due: Vec<_> = due.map(|(process, stub)| (*process, std::mem::take(&mut stub.deferred))).collect();
         for (process, deferred) in due {
             let Some(layout) = self.layout.process(process) else { continue };
+            let unmapped = deferred.unmapped(layout);
+            let objects = Reopened::new(&self.objects, &unmapped, self.init, self.stubs[&process].pid);
             let mut script = Script::new(stubs, process);
-            mapping::change(&ProcessLayout::default(), &deferred.unmapped(layout), &self.objects, &mut script)?;
+            mapping::change(&ProcessLayout::default(), &unmapped, &objects, &mut script)?;
             script.run()?;
             self.batch(&deferred.chunks(process))?;
         }
@@ -166,6 +169,9 @@ impl Filler {
                         let file = || MappedFile { path: path.clone(), device: *device, inode: *inode };
                         is_waiting || self.stable.as_ref().is_some_and(|stable| !stable.contains(&file()))
                     }
+                    Backing::Object { id, .. } if is_waiting => self.objects.get(id).is_some_and(|object| {
+                        self.memory_systems.iter().any(|(device, _)| *device == object.description.device)
+                    }),
                     _ => false,
                 });
             }

@@ -11,7 +11,7 @@
 //! | `excerpt` | sampling pages for a prediction |
 //! | `areas`, `flags`, `files` | classifying mappings, their flags and their files |
 //! | `shared_objects`, `hugetlb`, `cow` | shared memory, huge pages, and pages shared since a fork |
-//! | `filler`, `placement`, `mapping`, `deferred`, `stubs` | creating and filling the mappings on the target |
+//! | `filler`, `placement`, `mapping`, `deferred`, `reopened`, `stubs` | creating and filling the mappings on the target |
 //!
 //! Invariants:
 //! - A page that isn't sent reads on the target as its backing: zeros, or the file's bytes.
@@ -46,6 +46,7 @@ mod policy;
 mod pte_markers;
 mod ranges;
 mod reader;
+mod reopened;
 mod shared_objects;
 mod stop;
 mod stubs;

@@ -93,19 +93,22 @@ impl Container<'_> {
         }
     }
 
-    /// The request for a program, and a file that must stay open until the response.
-    pub(super) fn describe(&self, program: Program<'_>) -> Result<(Spawn, Option<File>)> {
+    /// The request for a program, and the files that must stay open until the response.
+    pub(super) fn describe(&self, program: Program<'_>) -> Result<(Spawn, Vec<File>)> {
         let Program { launch, identity, terminal, is_main } = program;
         let entry = self.sandbox.inside().containers.get(&self.root).ok_or(Error::Gone)?;
+        let first = || Some(self.sandbox.inside().containers.get(Path::new("/"))?.main?.cast_signed());
+        let shares_with = entry.shares_pids.then(|| first().ok_or(Error::Gone)).transpose()?;
         let role = match (&entry.layers, is_main) {
             (None, _) => Role::Job,
-            (Some(_), true) => Role::Main(self.root.clone()),
+            (Some(_), true) => Role::Main { root: self.root.clone(), shares_with },
             (Some(_), false) => Role::Beside(entry.main.ok_or(Error::Gone)?.cast_signed()),
         };
-        let cgroup = entry.cgroup.as_ref().map(|group| File::options().write(true).open(group.join("cgroup.procs")));
-        let cgroup = cgroup.transpose().map_err(|error| Error::system("opening the container's cgroup", error))?;
+        let files = entry.cgroup.iter().flat_map(|group| sys::proc::cgroup_member_files(group));
+        let cgroup: io::Result<Vec<_>> = files.map(|file| File::options().write(true).open(file)).collect();
+        let cgroup = cgroup.map_err(|error| Error::system("opening the container's cgroup", error))?;
         let placement =
-            Placement { role, has_hub: self.sandbox.has_hub(), cgroup: cgroup.as_ref().map(File::as_raw_fd) };
+            Placement { role, has_hub: self.sandbox.has_hub(), cgroup: cgroup.iter().map(File::as_raw_fd).collect() };
         Ok((Spawn::new(launch, identity, terminal, placement, entry), cgroup))
     }
 

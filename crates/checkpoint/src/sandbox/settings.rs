@@ -41,6 +41,11 @@ impl Container<'_> {
         Ok(())
     }
 
+    /// Has an added container start in the PID namespace of the first. Its other processes then outlast its main one.
+    pub fn share_pids(&self) {
+        self.change(|entry| entry.shares_pids = true);
+    }
+
     /// Gives the programs that start from now on a seccomp filter. It migrates as if they had installed it themselves.
     pub fn set_filter(&self, filter: Program) {
         self.change(|entry| entry.filter = Some(filter));

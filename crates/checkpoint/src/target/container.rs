@@ -1,18 +1,20 @@
 //! Mounts the `/proc` and the root of each [container](crate::container) that is being restored, and fills its cgroup.
 
 use std::collections::{HashMap, HashSet};
+use std::ffi::OsStr;
 use std::os::fd::AsFd;
-use std::path::PathBuf;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::Target;
 use crate::container::root::{self, ContainerRoot, Layers};
-use crate::container::system;
 use crate::container::table::Containers;
 use crate::container::work_directory::WorkDirectory;
+use crate::container::{hub, system};
 use crate::error::{Error, Result};
 use crate::memory::Layout;
-use crate::namespaces::nested::{Level, Member, Namespaces};
+use crate::namespaces::nested::{Level, Member, MountOrigin, Namespaces};
 use crate::process::stubs::NAMESPACE_INIT;
 
 /// The state of the containers' mounts.
@@ -79,7 +81,14 @@ impl Target {
     /// The cgroup of a process's added container.
     fn container_cgroup(&self, namespaces: &Namespaces, process: u32) -> Option<PathBuf> {
         let containers = Some(&self.stubs.inside.containers).filter(|containers| containers.has_hub())?;
-        containers.added_with(self.container_main(namespaces, process)?)?.1.cgroup
+        if let Some((_, container)) = containers.added_with(self.container_main(namespaces, process)?) {
+            return container.cgroup;
+        }
+        // Containers that share the first one's PID namespace differ in their roots.
+        let mounts = namespaces.member(process)?.mounts;
+        let root = namespaces.mounts.iter().find(|namespace| namespace.inode == mounts)?.mounts.first()?;
+        let MountOrigin::Job { path, .. } = &root.shows else { return None };
+        containers.get(&hub::split(Path::new(OsStr::from_bytes(path))).0)?.cgroup
     }
 
     /// Has the shared memory of each added container charged to it.
@@ -91,10 +100,11 @@ impl Target {
         }
     }
 
-    /// Moves a new child of init to its container's cgroup, before it gets memory or children.
-    pub(super) fn enter_container_cgroup(&mut self, namespaces: &Namespaces, process: u32) -> Result<()> {
-        let Some(cgroup) = self.container_cgroup(namespaces, process) else { return Ok(()) };
-        std::fs::write(cgroup.join("cgroup.procs"), self.stubs.get(process)?.pid.to_string())
+    /// Moves a new process to its container's cgroup unless it has inherited that, before it gets memory or children.
+    pub(super) fn enter_container_cgroup(&mut self, namespaces: &Namespaces, process: u32, parent: u32) -> Result<()> {
+        let is_new = |own: &PathBuf| self.container_cgroup(namespaces, parent).as_ref() != Some(own);
+        let Some(cgroup) = self.container_cgroup(namespaces, process).filter(is_new) else { return Ok(()) };
+        sys::proc::enter_cgroup(&cgroup, self.stubs.get(process)?.pid)
             .map_err(|error| Error::process(process, "entering its container's cgroup", error))
     }
 
@@ -105,12 +115,18 @@ impl Target {
             if !self.stubs.contains(main) || !self.container.with_proc.insert(namespace) {
                 continue;
             }
-            let root = self.stubs.inside.containers.added_with(main).map_or_else(|| "/".into(), |(root, _)| root);
-            self.stubs
-                .pid_namespace(namespace)
-                .and_then(|processes| system::mount_proc_of(self.stubs.inside.init, &root, processes.as_fd()))
-                .map_err(|error| Error::system("mounting the container's /proc", error))?;
-            self.container.points.remove(&root);
+            let containers = &self.stubs.inside.containers;
+            let of_first = || {
+                let all = containers.all().into_iter();
+                all.filter(|(root, it)| root == Path::new("/") || it.shares_pids).map(|(root, _)| root).collect()
+            };
+            for root in containers.added_with(main).map_or_else(of_first, |(root, _)| vec![root]) {
+                self.stubs
+                    .pid_namespace(namespace)
+                    .and_then(|processes| system::mount_proc_of(self.stubs.inside.init, &root, processes.as_fd()))
+                    .map_err(|error| Error::system("mounting the container's /proc", error))?;
+                self.container.points.remove(&root);
+            }
         }
         Ok(())
     }

@@ -130,7 +130,7 @@ impl Target {
             return Err(Error::Refused("the sandbox isn't empty".into()));
         }
         inside.libraries.set(offer.file_details.libraries.clone());
-        offer.file_details.settings.restore(inside.init)?;
+        let settings = offer.file_details.settings.restore(inside.init)?;
         let mut filler = Filler::in_namespace_of(inside.init);
         let tmpfs = tmpfs::restore::TargetTmpfs::new(inside.init, &offer.tmpfs)?;
         tmpfs.roots()?.into_iter().for_each(|(device, root)| filler.know_memory_system(device, root));
@@ -166,7 +166,7 @@ impl Target {
             mapped_files,
             vdso_proxies: VdsoProxies::new(offer),
             xstate_components: offer.xstate_components.clone(),
-            settings: settings::Current::default(),
+            settings,
             spare: Spare::default(),
             threads: offer.processes.iter().map(|process| process.threads as usize).sum(),
             ready: None,

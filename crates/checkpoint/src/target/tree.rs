@@ -64,9 +64,7 @@ impl Target {
                     } else {
                         self.stubs.create(process, parent, session, exit_signal)?;
                     }
-                    if parent == INIT {
-                        self.enter_container_cgroup(&layout.namespaces, process)?;
-                    }
+                    self.enter_container_cgroup(&layout.namespaces, process, parent)?;
                     process
                 }
                 Step::Setsid(process) => {

@@ -63,13 +63,16 @@ pub fn add(
     let described = job.of_container(Some(name)).zip(layers(shared, storage, Some(name))?);
     let (own, layers) = described.with_context(|| format!("the job has no container {name}"))?;
     let isolation = &own.request.isolation;
-    let can_limit = shared.group.get().is_some() || isolation.limits == api::Limits::default();
+    let can_limit = shared.group.get().is_some() || isolation.limits == api::Limits::default() && !own.shares_pids();
     anyhow::ensure!(can_limit, "node {} can't limit container {name}: the job has no cgroup", shared.file.node.name);
     let cgroup = shared.group.get().map(|group| group.add_container(name, isolation.limits)).transpose();
     let cgroup = cgroup.with_context(|| format!("can't create the cgroup of container {name}"))?.map(Arc::new);
     shared.containers.lock().cgroups.extend(cgroup.clone().map(|cgroup| (name.to_owned(), cgroup)));
     cgroup.as_deref().into_iter().for_each(filter_devices);
     sandbox.add_container(name, layers, &mounts::list(storage, Some(name))?, cgroup.as_deref().map(JobCgroup::path))?;
+    if own.shares_pids() {
+        sandbox.container(Some(name)).share_pids();
+    }
     restrict(shared, &sandbox.container(Some(name)), own, isolation)
 }
 

@@ -185,6 +185,11 @@ impl Job {
     fn note_exit(&self, member: &Member, exit: Exit) {
         tracing::info!(?member, %exit, "a container has exited");
         self.sandbox.container(member.name()).set_main(None);
+        // In a shared PID namespace, the kernel doesn't kill its other processes.
+        let cgroup = member.name().and_then(|name| self.shared.containers.lock().cgroups.get(name).cloned());
+        if let Some(Err(error)) = cgroup.map(|cgroup| cgroup.kill()) {
+            tracing::warn!(?member, %error, "can't kill the container's remaining processes");
+        }
         // Its clients get all of its output before its exit.
         self.stdio.of(member.name()).inspect(|stdio| stdio.drain());
         let policy = self.own_definition(member).map(|own| own.restart_policy()).unwrap_or_default();

@@ -95,7 +95,8 @@ impl Sampler {
             if self.jobs.contains_key(job.id()) {
                 continue;
             }
-            let group = self.service.as_ref().map(|service| service.job_path(job.id())).filter(|path| path.exists());
+            let service = self.service.as_ref().filter(|service| service.borrowed_by(job.id()).is_none());
+            let group = service.map(|service| service.job_path(job.id())).filter(|path| path.exists());
             let processes = group.map(Processes::Cgroup).or_else(|| {
                 let shims = shims.get_or_insert_with(|| node.machine.shims());
                 shims.iter().find(|shim| shim.job == job.id()).map(|shim| Processes::Tree(shim.process))

@@ -13,6 +13,10 @@
 //!
 //! systemd before 254 starts the daemon in `SERVICE` itself, which is impossible once that has enabled a controller for
 //! its children. So `jobs` is then in the cgroup of a transient unit beside the service, which is never restarted.
+//!
+//! With [`Loans`], only the shim is below `SERVICE`.
+
+mod loans;
 
 use std::fs;
 use std::io;
@@ -20,9 +24,12 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use sys::proc::cgroup_directory;
+use sys::proc::{cgroup_directory, cgroup_namesakes};
 
+use self::loans::LiftedQuota;
+pub use self::loans::Loans;
 use crate::limits::Limits;
 
 /// The daemon's cgroup. systemd 254 and later starts the daemon in it (`DelegateSubgroup=`).
@@ -34,6 +41,10 @@ const JOBS_UNIT: &str = "migd-cgroup.service";
 const KEEPER: &str = "keeper";
 /// The extended attribute of a `daemon` cgroup that the daemon had to enter itself.
 const SELF_ENTERED: &str = "trusted.migd.self_entered";
+/// The extended attribute of `jobs/ID` with the path of init's cgroup, if that is in a borrowed one.
+const BORROWED: &str = "trusted.migd.borrowed";
+/// How long killed processes may take to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shim's cgroup, within its job's.
 pub const SHIM: &str = "shim";
 /// How often a shim tries to create a cgroup while the daemon is removing it after an earlier shim of the same job.
@@ -82,25 +93,7 @@ impl ServiceCgroup {
     /// Starts [`JOBS_UNIT`], unless it runs.
     fn start_jobs_unit(&self) -> io::Result<PathBuf> {
         let unit = self.group.with_file_name(JOBS_UNIT);
-        if !unit.exists() {
-            let mut command = Command::new("systemd-run");
-            command.args(["--quiet", "--collect", "--description=cgroups of migd jobs", "--unit", JOBS_UNIT]);
-            command.arg("--slice").arg(unit.parent().and_then(Path::file_name).unwrap_or("-.slice".as_ref()));
-            let properties =
-                ["Type=exec", "Delegate=yes", "KillMode=process", "OOMPolicy=continue", "TasksMax=infinity"];
-            command.args(properties.map(|property| format!("--property={property}"))).args(["sleep", "infinity"]);
-            let output = command.output()?;
-            if !output.status.success() {
-                return Err(io::Error::other(format!(
-                    "systemd-run: {}",
-                    String::from_utf8_lossy(&output.stderr).trim()
-                )));
-            }
-        }
-        create(&unit.join(KEEPER))?;
-        for process in fs::read_to_string(unit.join("cgroup.procs"))?.lines() {
-            fs::write(unit.join(KEEPER).join("cgroup.procs"), process)?;
-        }
+        start_unit(&unit, &[])?;
         create(&unit.join(JOBS))?;
         Ok(unit)
     }
@@ -185,7 +178,14 @@ impl ServiceCgroup {
         retry_if_removed(enter)?;
         // One cgroup per shim: if a job migrates back quickly, its earlier processes may still exist.
         let group = group.join(format!("job-{}", std::process::id()));
-        Ok(JobCgroup { group, limits: Mutex::new(*limits), has_init: true })
+        Ok(JobCgroup::new(group, *limits, true))
+    }
+
+    /// The cgroup of a job's init, if that is outside [`ServiceCgroup::job_path`].
+    pub fn borrowed_by(&self, id: &str) -> Option<PathBuf> {
+        let mut path = [0; 4096];
+        let length = rustix::fs::getxattr(self.job_path(id), BORROWED, &mut path[..]).ok()?;
+        Some(str::from_utf8(&path[..length]).ok()?.into())
     }
 
     /// Removes a job's cgroups. Called by the daemon.
@@ -193,11 +193,76 @@ impl ServiceCgroup {
     /// # Errors
     /// [`io::ErrorKind::ResourceBusy`] while a process is in it.
     pub fn remove_job(&self, id: &str) -> io::Result<()> {
+        // A shim that is about to receive the job again has an empty cgroup for its init.
+        if !is_populated(&self.job_path(id)) {
+            self.borrowed_by(id).map_or(Ok(()), |group| remove_everywhere(&group))?;
+        }
         match remove_unpopulated(&self.job_path(id)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other,
         }
     }
+}
+
+/// Has systemd delegate the cgroup of a transient service with this directory, unless it exists. The service's only
+/// process is in a child cgroup.
+///
+/// # Errors
+/// If `systemd-run` or a cgroup operation fails.
+pub fn start_unit(unit: &Path, properties: &[String]) -> io::Result<()> {
+    if !unit.exists() {
+        let mut command = Command::new("systemd-run");
+        command.args(["--quiet", "--collect", "--description=cgroups of migd jobs", "--unit"]);
+        command.arg(unit.file_name().unwrap_or_default());
+        command.arg("--slice").arg(unit.parent().and_then(Path::file_name).unwrap_or("-.slice".as_ref()));
+        let common = ["Type=exec", "Delegate=yes", "KillMode=process", "OOMPolicy=continue", "TasksMax=infinity"];
+        command
+            .args(
+                common
+                    .into_iter()
+                    .chain(properties.iter().map(String::as_str))
+                    .map(|property| format!("--property={property}")),
+            )
+            .args(["sleep", "infinity"]);
+        let output = command.output()?;
+        if !output.status.success() {
+            return Err(io::Error::other(format!("systemd-run: {}", String::from_utf8_lossy(&output.stderr).trim())));
+        }
+    }
+    create(&unit.join(KEEPER))?;
+    for process in fs::read_to_string(unit.join("cgroup.procs"))?.lines() {
+        fs::write(unit.join(KEEPER).join("cgroup.procs"), process)?;
+    }
+    Ok(())
+}
+
+/// Whether a child of this cgroup has processes, other than that of [`start_unit`].
+pub fn has_jobs(parent: &Path) -> bool {
+    fs::read_dir(parent).into_iter().flatten().flatten().any(|it| it.file_name() != KEEPER && is_populated(&it.path()))
+}
+
+/// Creates a cgroup with its [namesakes](cgroup_namesakes).
+///
+/// # Errors
+/// As mkdir(2).
+pub fn create_everywhere(group: &Path) -> io::Result<()> {
+    fs::create_dir_all(group)?;
+    cgroup_namesakes(group).filter(|it| it.parent().is_some_and(Path::exists)).try_for_each(|it| create(&it))
+}
+
+/// Undoes [`create_everywhere`], also for the cgroup's descendants.
+///
+/// # Errors
+/// [`io::ErrorKind::ResourceBusy`] while a process is in it.
+pub fn remove_everywhere(group: &Path) -> io::Result<()> {
+    if is_populated(group) {
+        return Err(io::ErrorKind::ResourceBusy.into());
+    }
+    cgroup_namesakes(group).chain([group.to_owned()]).filter(|it| it.exists()).try_for_each(|it| remove(&it))
+}
+
+fn is_populated(group: &Path) -> bool {
+    fs::read_to_string(group.join("cgroup.events")).is_ok_and(|events| events.contains("populated 1"))
 }
 
 /// The directory of a process's cgroup in the v1 memory hierarchy, given its `cgroup` and `mountinfo` files. `None` on
@@ -220,9 +285,49 @@ pub struct JobCgroup {
     group: PathBuf,
     limits: Mutex<Limits>,
     has_init: bool,
+    /// Present if it is borrowed.
+    loans: Option<Loans>,
+    lifted: Mutex<Vec<LiftedQuota>>,
 }
 
 impl JobCgroup {
+    fn new(group: PathBuf, limits: Limits, has_init: bool) -> JobCgroup {
+        JobCgroup { group, limits: Mutex::new(limits), has_init, loans: None, lifted: Mutex::default() }
+    }
+
+    /// Puts a job that has no processes yet into the cgroups that are lent to it, if there are any.
+    ///
+    /// # Errors
+    /// If a cgroup operation fails.
+    pub fn borrow(self, loans: Loans) -> io::Result<JobCgroup> {
+        let (Some(lent), Some(own), Some(name)) = (loans.find(None), self.group.parent(), self.group.file_name())
+        else {
+            return Ok(self);
+        };
+        let group = lent.join(name);
+        rustix::fs::setxattr(own, BORROWED, group.as_os_str().as_encoded_bytes(), rustix::fs::XattrFlags::empty())?;
+        create_everywhere(&group)?;
+        let borrowed = JobCgroup { group, loans: Some(loans), ..self };
+        borrowed.lift_cpu_limit();
+        Ok(borrowed)
+    }
+
+    /// Kills its processes, and waits until they have exited.
+    ///
+    /// # Errors
+    /// If a cgroup operation fails, or a process remains.
+    pub fn kill(&self) -> io::Result<()> {
+        let begun = Instant::now();
+        while is_populated(&self.group) {
+            if begun.elapsed() > KILL_TIMEOUT {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            fs::write(self.group.join("cgroup.kill"), "1")?;
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(())
+    }
+
     /// Creates the cgroup of an added container beside this one. Its limits are not applied yet.
     ///
     /// # Errors
@@ -232,8 +337,9 @@ impl JobCgroup {
         let mut group = self.group.clone().into_os_string();
         // A name such as `memory.max` is no interface file with this prefix.
         group.push(format!("-{name}"));
-        create(Path::new(&group))?;
-        Ok(JobCgroup { group: group.into(), limits: Mutex::new(limits), has_init: false })
+        let group = self.loans.as_ref().and_then(|loans| loans.find(Some(name))).unwrap_or(group.into());
+        create_everywhere(&group)?;
+        Ok(JobCgroup { loans: self.loans.clone(), ..JobCgroup::new(group, limits, false) })
     }
 
     /// Its directory.
@@ -246,7 +352,7 @@ impl JobCgroup {
     /// # Errors
     /// As rmdir(2).
     pub fn remove(&self) -> io::Result<()> {
-        remove(&self.group)
+        remove_everywhere(&self.group)
     }
 
     fn enable_controllers(&self, limits: &Limits) -> io::Result<()> {
@@ -262,7 +368,7 @@ impl JobCgroup {
     pub fn admit(&self, process: sys::Pid) -> io::Result<()> {
         retry_if_removed(|| {
             create(&self.group)?;
-            fs::write(self.group.join("cgroup.procs"), process.to_string())
+            sys::proc::enter_cgroup(&self.group, process)
         })
     }
 
@@ -279,6 +385,7 @@ impl JobCgroup {
     /// # Errors
     /// If a cgroup operation fails.
     pub fn limit(&self) -> io::Result<()> {
+        self.restore_lenders_limits();
         self.write(&Limits::default(), &self.limits())
     }
 
@@ -311,7 +418,7 @@ impl JobCgroup {
             fs::write(self.group.join("memory.max"), text(new.memory_bytes))?;
             // As in Docker, the job may use as much swap again. A kernel without swap accounting lacks the file.
             let swap = self.group.join("memory.swap.max");
-            if swap.exists() {
+            if swap.exists() && self.loans.is_none() {
                 fs::write(swap, text(new.memory_bytes))?;
             }
         }
@@ -334,9 +441,21 @@ impl JobCgroup {
         self.limits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Undoes [`JobCgroup::lift_cpu_limit`] in the cgroups that outlast the shim.
+    pub fn restore_lenders_limits(&self) {
+        self.lifted().clear();
+    }
+
+    fn lifted(&self) -> MutexGuard<'_, Vec<LiftedQuota>> {
+        self.lifted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Lifts the CPU limit until the next [`JobCgroup::limit`]. A paused job's processes run the injected syscalls of
     /// its migration, which must not be throttled.
     pub fn lift_cpu_limit(&self) {
+        // The lent parent, and the pod around it.
+        let around = self.loans.iter().flat_map(|_| self.group.ancestors().skip(1).take(2));
+        self.lifted().extend(around.filter_map(LiftedQuota::of));
         if self.limits().milli_cpus.is_some()
             && let Err(error) = fs::write(self.group.join("cpu.max"), "max")
         {
@@ -504,11 +623,7 @@ mod tests {
         let group = std::env::temp_dir().join(format!("migd-cgroup-{}", std::process::id()));
         let swap = group.join("memory.swap.max");
         fs::create_dir_all(&group).unwrap();
-        let job = JobCgroup {
-            has_init: true,
-            group,
-            limits: Limits { memory_bytes: Some(1 << 26), ..Limits::default() }.into(),
-        };
+        let job = JobCgroup::new(group, Limits { memory_bytes: Some(1 << 26), ..Limits::default() }, true);
         job.limit().unwrap();
         assert!(!swap.exists());
         fs::write(&swap, "max").unwrap();
@@ -524,8 +639,7 @@ mod tests {
         let group = service.join("jobs/id/job-1");
         fs::create_dir_all(&group).unwrap();
         fs::write(group.join("memory.current"), "3000").unwrap();
-        let job =
-            JobCgroup { has_init: true, group, limits: Limits { milli_cpus: Some(500), ..Limits::default() }.into() };
+        let job = JobCgroup::new(group, Limits { milli_cpus: Some(500), ..Limits::default() }, true);
         let memory = |bytes| Limits { memory_bytes: Some(bytes), ..Limits::default() };
         let results = [4000, 2000].map(|bytes| job.set_limits(memory(bytes)).is_ok());
         let files = ["memory.max", "cpu.max", "../cgroup.subtree_control"];
