@@ -25,7 +25,7 @@ impl World {
     /// What jobs and operators do to the volume between two commands.
     pub fn use_volume(&mut self) {
         let node = self.rng.usize(..NODES);
-        match self.rng.u8(..20) {
+        match self.rng.u8(..22) {
             0..8 => self.write_to_volume(),
             8..15 => {
                 let runs = |place: &Place| self[*place].shim.is_some_and(Shim::runs);
@@ -39,6 +39,7 @@ impl World {
             }
             17 => self.volume().is_full ^= true,
             18 => self.volume().links[node] = None,
+            turn @ (19 | 20) => drop(self.move_idle(node, turn == 20)),
             _ => self.revert(node),
         }
     }
@@ -225,6 +226,25 @@ impl World {
                 Err(_) => {}
             }
         }
+    }
+
+    /// `storage::attach::fetch` for a volume without a job. With `recovers`, a stale copy replaces one that is lost.
+    fn move_idle(&mut self, node: NodeId, recovers: bool) -> Option<()> {
+        let stored = self.store.volume.clone().filter(|it| it.node != node && !self.is_claimed(it))?;
+        (self.is_online(node) && self.store.is_complete()).then_some(())?;
+        trace!(self, "node {node} fetches the idle volume");
+        self.volume().links[node] = None;
+        self.settle_leaving(node);
+        self.fetch(node, &stored).ok()?;
+        (recovers && self.store.members[stored.node].is_none()).then_some(())?;
+        let (record, copy) = (stored.seen_from(node), self.examine(node, None)?);
+        let lineage = self.forked(copy.fork(&record, u64::MAX, self.now_ms).ok()?);
+        self.report_age(copy.complete_until_ms(&record)?);
+        let recovered = VolumeRecord { node, lineage: lineage.clone(), ..stored.clone() };
+        self.write_volume(node, (Some(stored), recovered)).ok()?;
+        let (now_ms, copy) = (self.now_ms, &mut self.volume().copies[node].as_mut()?.copy);
+        (copy.mark, copy.is_modified, copy.lineage) = (Mark::Complete(now_ms), false, Some(lineage));
+        Some(())
     }
 
     /// `migd volume revert`, once the job has stopped.

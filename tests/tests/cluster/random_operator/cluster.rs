@@ -57,6 +57,13 @@ impl Cluster {
         self.logged(node, &line, || lab::call(&socket, &request).map(drop).map_err(|error| format!("{error:#}")))
     }
 
+    /// As [`Cluster::request`], about something that no job uses.
+    pub fn request_idle(&self, node: &str, request: api::IdleRequest) -> Result<(), String> {
+        let (line, socket) = (format!("{request:?}"), self.names.state(node).join("control.sock"));
+        let request = api::request::Idle::new(request);
+        self.logged(node, &line, || lab::call(&socket, &request).map(drop).map_err(|error| format!("{error:#}")))
+    }
+
     fn logged(&self, node: &str, line: &str, command: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
         let (began, result) = (Instant::now(), command());
         let outcome = result.as_ref().err().map_or("ok", String::as_str);

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use api::{Bind, LifecycleRequest, NetworkPolicy, PolicyRule, Relabeling, TcpEngine, Transport};
+use api::{Bind, IdleRequest, LifecycleRequest, NetworkPolicy, PolicyRule, Relabeling, TcpEngine, Transport};
 use fastrand::Rng;
 
 use super::cluster::{Cluster, NODES};
@@ -69,6 +69,8 @@ const COMMANDS: &[(usize, Command)] = &[
     ),
     (1, Concurrent(|it| it.migd("addr reserve a-NUMBER", &[]).and(it.migd("addr release a-NUMBER", &[])))),
     (1, Concurrent(|it| it.cluster.back_up())),
+    (2, Concurrent(move_volume)),
+    (1, Concurrent(move_replica)),
     (2, Concurrent(relabel)),
     (2, Concurrent(set_policy)),
     (1, Concurrent(redirect)),
@@ -168,6 +170,23 @@ impl<'a> Turn<'a> {
         let is_refused = self.migd(template, &[]).is_err();
         assert!(is_refused || self.job.known().is_lost, "`{template}` has succeeded for job {}", self.job.name);
     }
+}
+
+/// No stale copy is recent enough for the recovery, so that must lose nothing either.
+fn move_volume(turn: &Turn) -> Outcome {
+    turn.migd("stop JOB", &[DOWN])?;
+    let volume = turn.cluster.list(turn.via, "volume ls")?.into_iter().find(|it| it["name"] == turn.job.volume);
+    let (id, to) =
+        (volume.and_then(|it| Some(it["id"].as_str()?.to_owned())).ok_or("it is gone")?, turn.node.to_owned());
+    let request = match turn.number % 2 {
+        0 => IdleRequest::MoveVolume { id, to },
+        _ => IdleRequest::RecoverVolume { id, on: to, allow_stale_ms: 0 },
+    };
+    turn.cluster.request_idle(turn.via, request)
+}
+
+fn move_replica(turn: &Turn) -> Outcome {
+    turn.cluster.request_idle(turn.via, IdleRequest::MoveReplica { from: turn.node.into(), to: vec![turn.via.into()] })
 }
 
 pub fn issue_any(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
