@@ -122,6 +122,7 @@ fmt: ## Format the source
 
 reference: ## Regenerate the command and configuration reference from the source
 	UPDATE_REFERENCE=1 $(RUN) reference
+	UPDATE_REFERENCE=1 $(TEST) --lib the_chart_has_the_reference_definition
 	tests/servers/page
 
 text-lint:

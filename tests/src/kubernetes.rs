@@ -53,7 +53,8 @@ impl Cluster {
             succeed("cluster up", &up.output().expect("the script starts"));
         }
         cluster.kubectl(&["create", "namespace", &cluster.namespace]);
-        cluster.kubectl(&["wait", "--for=create", "serviceaccount/default", "configmap/kube-root-ca.crt"]);
+        let defaults = ["get", "serviceaccount/default", "configmap/kube-root-ca.crt"];
+        crate::wait::wait_until("the namespace is ready", || cluster.try_kubectl(&defaults).status.success());
         cluster
     }
 

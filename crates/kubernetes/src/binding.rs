@@ -19,11 +19,15 @@ pub const OBSERVER_ANNOTATION: &str = "migd.internal/observer";
 /// The annotation of a new observer with the containers that have finished permanently, such as init containers: a
 /// JSON object with their exit codes by name.
 pub const FINISHED_ANNOTATION: &str = "migd.internal/finished";
+/// The annotation of a clone that a successor with this name will replace.
+pub(crate) const SUCCESSOR_ANNOTATION: &str = "migd.internal/successor";
 
 const HOLDER_LABEL: &str = "kubernetes.holder";
 const OBSERVERS_LABEL: &str = "kubernetes.observers";
 /// The job's label with `NAMESPACE/NAME` of its holder, for operators.
 pub const POD_LABEL: &str = "kubernetes.pod";
+/// The job's label with the limit of ephemeral storage that it has exceeded, in the kubelet's words.
+pub(crate) const EXCESS_LABEL: &str = "kubernetes.excess";
 
 const NAME_PREFIX: &str = "pod-";
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Parser;
-use migd_kubernetes::{agent, controller, paths, runtime};
+use migd_kubernetes::{agent, controller, paths, runtime, self_test};
 
 /// Live migration of Kubernetes pods
 #[derive(Parser)]
@@ -20,6 +20,10 @@ enum Command {
     Controller(controller::Options),
     /// Wait to be evicted, which tells the controller that this node is being drained
     Guard,
+    /// Check the installation, for `helm test`
+    Test,
+    /// Serve the requests of `test`
+    TestSubject { peers: Vec<String> },
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -37,6 +41,8 @@ async fn main() -> ExitCode {
         Command::Prepared => agent::probe(),
         Command::Uninstall => agent::uninstall().await,
         Command::Controller(options) => controller::run(options).await,
+        Command::Test => self_test::run().await,
+        Command::TestSubject { peers } => self_test::serve(peers).await,
         Command::Guard => std::future::pending().await,
     };
     result.inspect_err(|error| tracing::error!("{error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)

@@ -12,6 +12,8 @@ pub const SHIM_PROGRAM: &str = "containerd-shim-migd-v2";
 pub const CNI_PROGRAM: &str = "migd-cni";
 /// The directory of the installed programs and of [`NodeSettings`].
 pub const HOME: &str = "/var/lib/migd-kubernetes";
+/// The daemon's state directory, which has the volumes. The agent never deletes it.
+pub(crate) const STATE: &str = "/var/lib/migd";
 /// The directory of the files that a reboot deletes.
 pub const RUN: &str = "/run/migd-kubernetes";
 
@@ -30,11 +32,6 @@ pub(crate) fn claim_target(name: &str) -> String {
     format!("/claims/{name}")
 }
 
-/// The node's path for one in a job's first container, which has this PID.
-pub(crate) fn in_job(first: i32, path: &str) -> PathBuf {
-    format!("/proc/{first}/root{path}").into()
-}
-
 /// What the agent tells the shim and the CNI plug-in about their node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -42,6 +39,8 @@ pub(crate) fn in_job(first: i32, path: &str) -> PathBuf {
 pub struct NodeSettings {
     /// The control socket of the node's daemon.
     pub socket: PathBuf,
+    /// Its state directory.
+    pub(crate) state: PathBuf,
     /// The kubelet's `--root-dir`.
     pub kubelet_root: PathBuf,
     /// Whether an agent writes the [`policies`], so that no pod may start without its own.
@@ -51,7 +50,7 @@ pub struct NodeSettings {
 impl Default for NodeSettings {
     fn default() -> NodeSettings {
         let socket = Path::new(host::paths::DEFAULT_STATE).join("control.sock");
-        NodeSettings { socket, kubelet_root: "/var/lib/kubelet".into(), has_policies: false }
+        NodeSettings { socket, state: STATE.into(), kubelet_root: "/var/lib/kubelet".into(), has_policies: false }
     }
 }
 

@@ -41,7 +41,6 @@ mod rendered {
     use k8s_openapi::api::rbac::v1::PolicyRule;
     use serde_json::Value;
 
-    const REQUIRED: &str = "--set=network.podCIDRs={10.244.0.0/16}";
     const RELEASE_0_4: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/0.4.0/kubernetes");
 
     fn helm(arguments: &[&str]) -> Output {
@@ -49,15 +48,20 @@ mod rendered {
     }
 
     fn render(values: &[&str]) -> Vec<Value> {
-        let output = helm(&[&["template", "migd", REQUIRED], values].concat());
+        let output = helm(&[&["template", "migd"], values].concat());
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         serde_saphyr::from_multiple(&String::from_utf8(output.stdout).unwrap()).unwrap()
     }
 
     #[test]
-    fn the_pod_ranges_are_required() {
-        let output = helm(&["template", "migd"]);
-        assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("set network.podCIDRs"));
+    fn it_renders_the_same_twice() {
+        assert_eq!(render(&[]), render(&[]));
+    }
+
+    #[test]
+    fn only_gke_gets_a_quota() {
+        let has_quota = |version| render(&["--kube-version", version]).iter().any(|it| it["kind"] == "ResourceQuota");
+        assert_eq!(["v1.33.1", "v1.33.1-gke.100"].map(has_quota), [false, true]);
     }
 
     #[test]

@@ -18,12 +18,17 @@ webhooks:
   clientCA: ""
   # The address ranges from which the API server and Prometheus connect. If they are set, a NetworkPolicy admits no others.
   allowFrom: []
+  # If a firewall lets the API server reach only the kubelets' port, as in a private GKE cluster, use 10250.
+  port: 8443
+  # For an API server that can't reach pods, as on EKS with an overlay network. The replicas then need different nodes.
+  hostNetwork: false
 
 network:
   # The range from which the pods of the RuntimeClass get their addresses. It must not overlap the ranges of nodes, other
   # pods or Services, and can't be changed later.
   prefix: 10.77.0.0/16
-  # Required: the ranges of the cluster's other pods, such as [10.244.0.0/16].
+  # Ranges that contain only the cluster's other pods, such as [10.244.0.0/16]. Default: each Node's podCIDRs, and the
+  # addresses of the pods themselves.
   podCIDRs: []
 
 # Hide CPU features above this level from pods, so that they can migrate to nodes with older CPUs: x86-64-v2, x86-64-v3 or
@@ -59,6 +64,8 @@ migration:
   # What the eviction of a pod that can't migrate does: Block or Evict. A pod's annotation migd.internal/on-obstacle
   # overrides it.
   onObstacle: Block
+  # The evictions of users whose names contain one of these replace the pod instead of migrating it.
+  replacingUsers: [vpa-updater, vertical-pod-autoscaler]
   # How many pods may leave one node at the same time.
   perNode: 4
   # How long a replaced Pod object is kept, so that programs reload their service-account token.

@@ -4,6 +4,8 @@ use std::process::Output;
 
 use tests::kubernetes::Cluster;
 
+use crate::migration::{idle, kubectl, workload};
+
 fn pod(name: &str, fields: &str) -> String {
     format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}, labels: {{app: {name}}}}}, spec: {{{fields}
@@ -71,4 +73,32 @@ fn without_the_controller_only_the_pods_of_the_runtime_class_are_blocked() {
     cluster.kubectl(&["uncordon", "a"]);
     controller(&["scale", "deployment/migd-controller", "--replicas=2"]);
     controller(&["rollout", "status", "deployment/migd-controller"]);
+}
+
+#[test]
+#[ignore = "slow: needs a Kubernetes cluster"]
+fn labels_select_the_pods_that_can_migrate() {
+    let cluster = Cluster::with_chart(&[]);
+    let labeled =
+        |pod: String, value| pod.replace("labels: {", &format!("labels: {{migd.internal/migrate: '{value}', "));
+    let warning = |manifest: &str| String::from_utf8(cluster.try_apply(manifest).stderr).unwrap();
+    cluster.apply(&pod("a-unlabeled", ""));
+    cluster.apply(&labeled(pod("b-labeled", ""), true));
+    assert_refused(&cluster.try_apply(&labeled(pod("demanding", "hostPID: true,"), true)), "support hostPID");
+    let owner = "ownerReferences: [{apiVersion: example.test/v1, kind: Database, name: db, uid: '1', controller: true}], labels:";
+    let said = warning(&pod("c-owned", "runtimeClassName: migd,").replace("labels:", owner));
+    assert!(said.contains("Database can't migrate, so a drain will wait"), "{said}");
+    assert!(warning(&workload("StatefulSet", "replicas: 0", &idle(""))).contains("keeps its name"));
+
+    kubectl(&cluster, &format!("label namespace {} migd.internal/migrate=true", cluster.namespace()));
+    cluster.apply(&pod("d-selected", ""));
+    cluster.apply(&labeled(pod("e-excluded", ""), false));
+    let said = warning(&pod("f-unsupported", "hostPID: true,"));
+    assert!(said.contains("default runtime") && said.contains("hostPID"), "{said}");
+    let classes =
+        kubectl(&cluster, "get pods --no-headers -o custom-columns=:.spec.runtimeClassName,:.spec.overhead.memory");
+    let (ours, other) = (["migd", "20Mi"], ["<none>"; 2]);
+    assert_eq!(Vec::from_iter(classes.split_whitespace()), [other, ours, ours, ours, other, other].concat());
+    let said = warning(&workload("DaemonSet", "minReadySeconds: 0", &idle("").replace("runtimeClassName: migd,", "")));
+    assert!(said.contains("default runtime") && said.contains("DaemonSet"), "{said}");
 }

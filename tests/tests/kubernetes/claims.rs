@@ -6,7 +6,7 @@ use tests::fixture::text;
 use tests::kubernetes::Cluster;
 
 use crate::installation::{converge, membership};
-use crate::migration::{cluster, drain, idle, inside, items, kubectl, settled_pods, workload};
+use crate::migration::{bare_pod, cluster, drain, idle, inside, items, kubectl, settled_pods, workload};
 
 const MOUNT: &str = "volumeMounts: [{name: data, mountPath: /data}]";
 
@@ -118,6 +118,27 @@ fn all_nodes_are_replaced_and_one_is_destroyed() {
     println!("the copy of {reported} has the writes until {:?}, of those until {:?}", kept.last(), written.last());
     assert!(kept.len() >= written.iter().filter(|time| **time + 1 < reported).count());
     assert!(kubectl(&cluster, "get events").contains("the claim continues with the copy"));
+}
+
+#[test]
+#[ignore = "slow: needs a Kubernetes cluster"]
+fn the_copy_for_a_restarted_pod_shows_its_progress() {
+    let cluster = cluster();
+    cluster.apply(&format!("{{apiVersion: v1, kind: PersistentVolumeClaim, {}}}", claim("migd", "ReadWriteOnce")));
+    let start = |node| {
+        let volume = "volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]";
+        cluster.apply(&bare_pod(&format!("nodeName: {node}, {volume}, {}", idle(MOUNT))));
+        cluster.wait_until_ready("pod/app");
+    };
+    start("a");
+    let sum = inside(&cluster, "app", "head -c 40000000 /dev/urandom | tee /data/file | md5sum");
+    kubectl(&cluster, "delete pod/app");
+    cluster.sh("a", "tc qdisc add dev eth0 root tbf rate 10mbit burst 64k latency 20ms");
+    let _link = scopeguard::guard((), |()| drop(cluster.sh("a", "tc qdisc del dev eth0 root")));
+    start("b");
+    assert_eq!(inside(&cluster, "app", "md5sum </data/file"), sum);
+    let events = kubectl(&cluster, "get events --field-selector=reason=Copying");
+    assert!(events.matches("from node a to node b").count() >= 2, "{events}");
 }
 
 fn destroy(cluster: &Cluster, node: &str) {

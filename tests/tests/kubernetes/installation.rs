@@ -13,7 +13,7 @@ use crate::migration::{REDIS, await_migrations, settled_pods, workload};
 
 const CONTAINERD_FILE: &str = "/etc/containerd/config.toml";
 const DAEMON_PID: &str = "pgrep -f '^/var/lib/migd-kubernetes/bin/migd daemon'";
-const UNINSTALL: [&str; 5] = ["helm", "uninstall", "migd", "--namespace=migd-system", "--wait"];
+pub const UNINSTALL: [&str; 5] = ["helm", "uninstall", "migd", "--namespace=migd-system", "--wait"];
 
 fn redis_pod(name: &str, node: &str) -> String {
     format!(
@@ -31,7 +31,8 @@ fn serve(cluster: &Cluster, name: &str, node: &str) -> Load {
 /// As [`serve`]. The API server calls the controller on a failed node until Kubernetes has removed it from the Service.
 fn serve_after_node_failure(cluster: &Cluster, name: &str, node: &str) -> Load {
     converge("", || {
-        let error = text(&cluster.try_apply(&redis_pod(name, node)).stderr);
+        let output = cluster.try_apply(&redis_pod(name, node));
+        let error = if output.status.success() { String::new() } else { text(&output.stderr) };
         assert!(error.is_empty() || error.contains("failed calling webhook"), "{error}");
         error
     });
@@ -73,7 +74,7 @@ pub fn converge<T: PartialEq<U> + std::fmt::Debug, U: std::fmt::Debug>(expected:
     }
 }
 
-fn label(cluster: &Cluster, node: &str) -> Value {
+pub fn label(cluster: &Cluster, node: &str) -> Value {
     cluster.get(&["node", node])["metadata"]["labels"]["migd.internal/runtime"].take()
 }
 
@@ -111,9 +112,9 @@ fn the_pods_of_the_last_release_survive_its_upgrade_and_drains() {
         cluster.drain(node);
         await_migrations(&cluster, "Succeeded");
         cluster.kubectl(&["uncordon", node]);
-        // The first drain has had the old CRD.
-        cluster.kubectl(&["apply", "--filename=/run/kube/chart/crds"]);
     }
+    // The CRD of that release lacks the conditions.
+    cluster.kubectl(&["wait", "--for=condition=Succeeded", "podmigrations", "--all"]);
     settled_pods(&cluster, 2, "a");
     for load in loads {
         load.must_progress();

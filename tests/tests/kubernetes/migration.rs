@@ -64,8 +64,11 @@ fn try_drain(cluster: &Cluster, node: &str, option: &str) -> Result<(), String> 
 pub fn drain(cluster: &Cluster, from: &str, to: &str) {
     cluster.kubectl(&["uncordon", to]);
     try_drain(cluster, from, "--timeout=3m").unwrap();
-    assert_eq!(items(cluster, "pods").iter().find(|pod| pod["spec"]["nodeName"] == from), None);
+    // The old objects stay for their tokens, without processes and addresses.
+    let left = || Vec::from_iter(items(cluster, "pods").into_iter().filter(|pod| pod["spec"]["nodeName"] == from));
+    assert_eq!(left().iter().find(|pod| pod["metadata"]["annotations"]["migd.internal/hidden"].is_null()), None);
     await_migrations(cluster, "Succeeded");
+    wait_until("the old objects are gone", || left().is_empty());
 }
 
 pub fn migrate(cluster: &Cluster, name: &str, spec: &str) {

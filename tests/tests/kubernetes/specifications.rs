@@ -79,6 +79,16 @@ pub fn combinations() -> Vec<Case> {
                     "livenessProbe": { "exec": { "command": ["test", "-s", "/v/hooks"] }, "periodSeconds": 1, "timeoutSeconds": 10 } }),
             "cat /v/hooks; readlink /proc/1/fd/0",
         ),
+        (
+            "shared-pids",
+            json!({ "shareProcessNamespace": true, "initContainers": [
+                other("first", "sleep 777 & echo '# edited' >>/etc/resolv.conf", json!({})),
+                other("side", "echo side >/own; (sleep 8888 &); exec sleep 9999", json!({ "restartPolicy": "Always" }))] }),
+            json!({}),
+            "pid() { ps -o pid,args | awk -v it=$1 '$3 == it { print $1 }'; }
+             ps -o args | grep ^sleep | sort; cat /proc/$(pid 8888)/root/own /own; tail -n 1 /etc/resolv.conf
+             for it in 8888 9999 10000; do grep -h memory: /proc/$(pid $it)/cgroup; done | uniq -c | cut -c -8",
+        ),
         ("shell", json!({}), json!({ "command": ["sh"], "stdin": true }), "stat -Lc %F /proc/1/fd/0 /proc/1/fd/1"),
     ]
 }

@@ -52,9 +52,14 @@ fn an_agent_changes_only_the_label_of_its_node() {
     let label = |node| run(format!("label --overwrite node {node} migd.internal/runtime=false"));
     assert!(label(own).status.success(), "{:?}", label(own));
     assert_refused(&label(if own == "a" { "b" } else { "a" }), "only its own Node");
-    for change in
-        ["label node NODE trusted=true", "label node NODE kubernetes.io/os-", "taint node NODE a=b:NoSchedule"]
-    {
+    for change in [
+        "label node NODE trusted=true",
+        "label node NODE kubernetes.io/os-",
+        "taint node NODE a=b:NoSchedule",
+        r#"patch node NODE -p {"spec":{"unschedulable":true}}"#,
+        r#"patch node NODE --subresource=status -p {"status":{"capacity":{"cpu":"99"}}}"#,
+        r#"patch node NODE --subresource=status -p {"status":{"conditions":[{"type":"Ready","status":"False"}]}}"#,
+    ] {
         assert_refused(&run(change.replace("NODE", own)), "only the label");
     }
 }

@@ -252,4 +252,31 @@ fn bench_costs_of_the_runtime() {
     cluster.drain("a");
     println!("drain of {PODS} pods with tokens: {:.0?}", began.elapsed());
     println!("memory of the controllers: {:.1} MB", memory_mb(&cluster, "b", "^migd-kubernetes controller"));
+    let phases =
+        cluster.kubectl(&["get", "events", "--field-selector=involvedObject.kind=PodMigration", "--output=json"]);
+    let phases: serde_json::Value = serde_json::from_str(&phases).unwrap();
+    for phase in ["Preparing", "Migrating", "Switching"] {
+        let is_own = |it: &&serde_json::Value| {
+            it["reason"] == phase && it["involvedObject"]["name"].to_string().contains("small")
+        };
+        let times = phases["items"].as_array().unwrap().iter().filter(is_own).filter_map(|it| it["eventTime"].as_str());
+        println!("{phase} began between {} and {}", times.clone().min().unwrap(), times.max().unwrap());
+    }
+
+    // No scheduler takes these pods. The collector reads them all when the Deployment is deleted.
+    let other = |number| {
+        let env =
+            Vec::from_iter((0..20).map(|it| serde_json::json!({ "name": format!("V{it}"), "value": "x".repeat(60) })));
+        let spec = serde_json::json!({ "schedulerName": "none", "containers": [{ "name": "c", "image": "none", "env": env }] });
+        serde_json::json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": format!("other-{number}") }, "spec": spec }).to_string()
+    };
+    std::fs::write(cluster.directory().join("others.json"), String::from_iter((0..5000).map(other))).unwrap();
+    cluster.kubectl(&["create", "--namespace=default", "--validate=false", "--filename=/run/kube/others.json"]);
+    cluster.kubectl(&["wait", "--timeout=5m", "--for=condition=Succeeded", "podmigrations", "--all"]);
+    crate::migration::delete_without_remains(&cluster, "deployments");
+    for program in ["controller", "agent"] {
+        let peaks =
+            format!("for pid in $(pgrep -f '^migd-kubernetes {program}'); do grep VmHWM /proc/$pid/status; done");
+        println!("peak of each {program} with 5,000 other pods: {:?}", cluster.sh("b", &peaks));
+    }
 }

@@ -11,10 +11,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::machine;
-use crate::paths::{HOME, RUN};
+use crate::paths::{HOME, RUN, STATE};
 
-/// The state directory, which has the volumes. Nothing here deletes it.
-pub const STATE: &str = "/var/lib/migd";
 const UNITS: [(&str, &str); 2] = [
     ("migd.service", include_str!("../../../../packaging/migd.service")),
     ("migd-jobs.service", include_str!("../../../../packaging/migd-jobs.service")),

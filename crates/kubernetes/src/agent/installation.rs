@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::Context;
+use rustix::fs::StatVfsMountFlags;
 use serde_json::{Value, json};
 
 use super::containerd::Containerd;
@@ -12,6 +13,8 @@ use crate::paths::{self, HOME, NodeSettings};
 
 /// Where the image has the programs.
 const IMAGE_PROGRAMS: &str = "/usr/bin";
+/// Where else nodes allow programs. The first two are those of Container-Optimized OS.
+const OTHER_HOMES: [&str; 4] = ["/home/kubernetes/bin", "/var/lib/toolbox", "/opt", "/usr/local/lib"];
 
 /// Installs the programs and their configuration, and adds the runtime to containerd. It doesn't start the daemon.
 /// A node gets a replica of the store only if it has etcd.
@@ -28,6 +31,7 @@ pub async fn install(options: &BTreeMap<String, Value>, node: NodeSettings, with
     machine::enter(move || {
         files.extend(daemon::units()?.into_iter().map(|(path, unit)| (path, unit.into_bytes(), 0o644)));
         let containerd = Containerd::find()?;
+        place_programs()?;
         for (path, content, mode) in files {
             if machine::read(&path)?.as_ref() != Some(&content) {
                 tracing::info!("installing {}", path.display());
@@ -43,6 +47,26 @@ pub async fn install(options: &BTreeMap<String, Value>, node: NodeSettings, with
     .await
 }
 
+/// Makes the programs' directory a link if it would be on a `noexec` file system.
+fn place_programs() -> anyhow::Result<()> {
+    let is_usable = |directory: &&str| {
+        let forbidding = StatVfsMountFlags::NOEXEC | StatVfsMountFlags::RDONLY;
+        rustix::fs::statvfs(*directory).is_ok_and(|found| !found.f_flag.intersects(forbidding))
+    };
+    std::fs::create_dir_all(HOME)?;
+    if is_usable(&HOME) {
+        return Ok(());
+    }
+    let lack = || format!("{HOME} is mounted noexec, and none of {OTHER_HOMES:?} is writable and allows programs");
+    let directory = Path::new(OTHER_HOMES.into_iter().find(is_usable).with_context(lack)?).join("migd-kubernetes");
+    let link = Path::new(HOME).join("bin");
+    std::fs::create_dir_all(&directory)?;
+    if !link.is_symlink() {
+        machine::remove(&link)?;
+    }
+    machine::link(&link, &directory)
+}
+
 /// Undoes [`install`], and stops the daemon. Its state directory stays.
 pub async fn remove() -> anyhow::Result<()> {
     machine::enter(|| {
@@ -56,6 +80,7 @@ pub async fn remove() -> anyhow::Result<()> {
         daemon::remove()?;
         // First, because its presence says that the programs exist.
         machine::remove(daemon::configuration())?;
+        std::fs::read_link(Path::new(HOME).join("bin")).map_or(Ok(()), machine::remove)?;
         machine::remove(HOME)
     })
     .await

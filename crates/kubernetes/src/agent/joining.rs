@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::roster::{Roster, SECRET, Standing, StoredRoster};
 use super::{daemon, installation, machine};
+use crate::paths::STATE;
 
 /// The daemon's files in its state directory: one that exists once it has joined, and the options of its first start.
 const CLUSTER_FILE: &str = "cluster.json";
@@ -66,8 +67,7 @@ pub async fn advance(
     nodes: &Api<Node>,
     client: &Client,
 ) -> anyhow::Result<DaemonStatus> {
-    let read =
-        || Ok((machine::read(Path::new(daemon::STATE).join(CLUSTER_FILE))?, machine::read(uid_file())?, daemon::log()));
+    let read = || Ok((machine::read(Path::new(STATE).join(CLUSTER_FILE))?, machine::read(uid_file())?, daemon::log()));
     let (cluster_file, uid, log) = machine::enter(read).await?;
     let past = match (cluster_file, &uid) {
         (None, _) => Past::NeverJoined,
@@ -113,7 +113,7 @@ pub async fn advance(
         bail!(
             "{} belongs to the migd cluster {cluster}, but the Secret {SECRET} to {expected}; to join that, stop the \
              node's daemon and move the directory aside",
-            daemon::STATE
+            STATE
         );
     }
     let enroll = |roster: &mut Roster| {
@@ -129,7 +129,7 @@ pub async fn advance(
 }
 
 fn uid_file() -> std::path::PathBuf {
-    Path::new(daemon::STATE).join(UID_FILE)
+    Path::new(STATE).join(UID_FILE)
 }
 
 /// A member whose Node still exists. Without one, the cluster is gone.
@@ -146,8 +146,8 @@ async fn other_member(roster: &Roster, own: &str, nodes: &Api<Node>) -> anyhow::
 async fn bootstrap<const N: usize>(options: [(&str, Value); N]) -> anyhow::Result<()> {
     let text = installation::toml(&BTreeMap::from(options.map(|(key, value)| (key.to_owned(), value))));
     machine::enter(move || {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(daemon::STATE)?;
-        machine::write(Path::new(daemon::STATE).join(BOOTSTRAP_FILE), text.as_bytes(), 0o600)
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(STATE)?;
+        machine::write(Path::new(STATE).join(BOOTSTRAP_FILE), text.as_bytes(), 0o600)
     })
     .await
 }

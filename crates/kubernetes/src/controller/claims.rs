@@ -19,10 +19,11 @@ use kube::runtime::watcher;
 use kube::{Api, Resource, ResourceExt};
 use serde_json::json;
 
+use super::garbage;
 use super::objects::{self, Backoff, Error, describe, set_finalizer};
-use super::{garbage, quantity};
 use crate::CSI_DRIVER;
 use crate::csi::STANDBY_INTERVAL;
+use crate::quantity;
 
 const FINALIZER: &str = "migd.internal/volume";
 /// Kubernetes sets it on a claim that needs a new volume.

@@ -53,6 +53,11 @@ pub async fn run(kube: kube::Client, daemon: api::Client) {
 
 async fn sweep(pods: &Pods, daemon: &api::Client) -> Result<(), Error> {
     let jobs = daemon.call(&request::Jobs::new(true)).await?.jobs;
+    for job in &jobs {
+        if let Err(error) = super::ephemeral_storage::enforce(&pods.clone().into_client(), job).await {
+            tracing::warn!(job = job.name, %error, "can't evict its pod");
+        }
+    }
     let reservations = daemon.call(&request::Addresses::new()).await?.reservations;
     let volumes = daemon.call(&request::Volumes::new(VolumeRequest::List { volume: None })).await?.volumes;
     let names = jobs.iter().map(|job| &job.name).chain(reservations.iter().map(|it| &it.name));

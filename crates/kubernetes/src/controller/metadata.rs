@@ -11,8 +11,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-/// A pod's annotation that says what its eviction does if it can't migrate. Users may set no other key of migd.
+/// A pod's annotation that says what its eviction does if it can't migrate.
 pub const POLICY_ANNOTATION: &str = "migd.internal/on-obstacle";
+/// The label of a pod or a namespace that selects the RuntimeClass. Users may set no keys of migd other than these two.
+pub const SELECTION_LABEL: &str = "migd.internal/migrate";
+/// Tells the descheduler that the eviction that it has requested is under way.
+pub const IN_PROGRESS_ANNOTATION: &str = "descheduler.alpha.kubernetes.io/eviction-in-progress";
 /// The clone's annotation with the [`Digest`], in JSON.
 pub const COPIED_ANNOTATION: &str = "migd.internal/copied";
 pub const COST_ANNOTATION: &str = "controller.kubernetes.io/pod-deletion-cost";
@@ -43,7 +47,7 @@ impl Digest {
 
 /// Whether only the controller may set a key on a pod.
 pub fn is_reserved(key: &str) -> bool {
-    key.starts_with("migd.internal/") && key != POLICY_ANNOTATION
+    key.starts_with("migd.internal/") && ![POLICY_ANNOTATION, SELECTION_LABEL].contains(&key)
 }
 
 /// The merge patch that gives a clone its model's changes.
@@ -59,5 +63,5 @@ pub fn patch(model: &Pod, clone: &Pod) -> Value {
 }
 
 fn follows(key: &str) -> bool {
-    !is_reserved(key) && ![COST_ANNOTATION, REVISION_LABEL].contains(&key)
+    !is_reserved(key) && ![COST_ANNOTATION, IN_PROGRESS_ANNOTATION, REVISION_LABEL].contains(&key)
 }

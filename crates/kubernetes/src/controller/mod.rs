@@ -6,6 +6,7 @@
 //! | [`observe`], [`plan`], [`reconcile`] | read the state of a migration, decide its next step, and take it |
 //! | [`transfers`] | the daemons' part of a migration |
 //! | [`garbage`] | removes what deleted pods leave in migd |
+//! | [`ephemeral_storage`] | evicts the pods that exceed those limits |
 //! | [`metadata`], [`dependents`] | the labels, annotations and owned objects that follow a pod |
 //! | [`claims`] | provisions and expands volumes |
 //! | [`custody`], [`guards`] | keep claims and the store from being lost with their [`nodes`] |
@@ -14,6 +15,7 @@
 mod claims;
 mod custody;
 mod dependents;
+mod ephemeral_storage;
 mod garbage;
 mod guards;
 mod metadata;
@@ -23,7 +25,6 @@ mod objects;
 mod observe;
 mod plan;
 mod pods;
-mod quantity;
 mod reconcile;
 mod resource;
 #[cfg(test)]
@@ -72,6 +73,7 @@ pub struct Options {
 /// If it can't start, or loses the Lease.
 pub async fn run(options: Options) -> anyhow::Result<()> {
     let kube = kube::Client::try_default().await.context("can't find the API server")?;
+    resource::upgrade_definition(&kube).await.context("can't update the CRD of PodMigration")?;
     let mut terminate = signal(SignalKind::terminate())?;
     let lease = LeaseManagerBuilder::new(kube.clone(), LEASE).with_namespace(kube.default_namespace());
     let lease = lease.with_duration(LEASE_DURATION_S).with_grace(LEASE_GRACE_S).build().await;

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::runtime::controller;
 use kube::runtime::events::{Event, EventType, Recorder};
@@ -79,7 +79,19 @@ pub async fn delete<K>(api: &Api<K>, object: &K) -> kube::Result<()>
 where
     K: Resource + Clone + DeserializeOwned + Debug,
 {
-    let this = DeleteParams::default().preconditions(Preconditions { uid: object.uid(), resource_version: None });
+    remove(api, object, DeleteParams::default()).await
+}
+
+/// As [`delete`], without waiting for the pod's kubelet.
+pub async fn force_delete(api: &Api<Pod>, pod: &Pod) -> kube::Result<()> {
+    remove(api, pod, DeleteParams::default().grace_period(0)).await
+}
+
+async fn remove<K>(api: &Api<K>, object: &K, options: DeleteParams) -> kube::Result<()>
+where
+    K: Resource + Clone + DeserializeOwned + Debug,
+{
+    let this = options.preconditions(Preconditions { uid: object.uid(), resource_version: None });
     match api.delete(&object.name_any(), &this).await {
         Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
         result => result.map(drop),

@@ -3,20 +3,22 @@
 
 use api::JobState;
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::batch;
+use k8s_openapi::api::core::v1::{Event, Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::runtime::reflector::{ObjectRef, Store};
 use kube::{Api, ResourceExt};
 
-use super::objects::Error;
+use super::nodes;
+use super::objects::{self, Error};
 use super::plan::{Job, Member, Membership, Observed, Timing, Transfer};
 use super::pods::{self, CLASS_LABEL, MIGRATION_LABEL, ORDINAL_LABEL};
 use super::resource::{Phase, PodMigration};
 use super::transfers::Transfers;
-use super::{nodes, quantity};
 use crate::binding::{self, Binding};
+use crate::quantity;
 
 /// Selects the pods that occupy resources.
 pub const UNFINISHED: &str = "status.phase!=Succeeded,status.phase!=Failed";
@@ -80,6 +82,9 @@ impl Observer {
             (Phase::Replacing, Some(clone), Some(set)) if status.keeps_name() => {
                 is_wanted = self.is_wanted(clone, set).await?;
             }
+            (Phase::Replacing, Some(clone), Some(job)) if status.is_of_job() => {
+                is_wanted = !self.has_finished(clone, job).await?;
+            }
             (Phase::Replacing, Some(_), Some(set)) => {
                 let is_unready_sibling = |pod: &Pod| {
                     pods::controller(pod).is_some_and(|owner| owner.uid == set.uid)
@@ -109,7 +114,13 @@ impl Observer {
         }
 
         let state = |pod: &Pod| pods::state(pod, self.membership(pod, &migration));
+        let clone_state = clone.as_ref().map(state);
+        let is_node_coming = match clone_state.as_ref().filter(|clone| clone.unschedulable.is_some()) {
+            Some(clone) => self.has_nomination(&namespace, &clone.uid).await?,
+            None => false,
+        };
         let observed = Observed {
+            is_node_coming,
             now: Timestamp::now(),
             timing: self.timing,
             spec: migration.spec.clone(),
@@ -119,7 +130,7 @@ impl Observer {
             has_finalizer: migration.has_finalizer(),
             is_cancelled: migration.metadata.deletion_timestamp.is_some(),
             named: named.as_ref().map(state),
-            clone: clone.as_ref().map(state),
+            clone: clone_state,
             transfer,
             job,
             has_room,
@@ -167,6 +178,21 @@ impl Observer {
             let needed: f64 = present.iter().chain([clone]).map(request).sum();
             request(clone) == 0.0 || allocatable.get(resource).and_then(quantity::parse).is_some_and(|it| needed <= it)
         }))
+    }
+
+    /// Whether cluster-autoscaler or Karpenter has announced a node for a pod.
+    async fn has_nomination(&self, namespace: &str, uid: &str) -> kube::Result<bool> {
+        let own = ListParams::default().fields(&format!("involvedObject.uid={uid}"));
+        let events = Api::<Event>::namespaced(self.kube.clone(), namespace).list(&own).await?;
+        Ok(events.iter().any(|event| matches!(event.reason.as_deref(), Some("TriggeredScaleUp" | "Nominated"))))
+    }
+
+    /// Such a Job would never stop a pod that it gets.
+    async fn has_finished(&self, clone: &Pod, owner: &OwnerReference) -> kube::Result<bool> {
+        let job = objects::beside::<batch::v1::Job>(&self.kube, clone).get_opt(&owner.name).await?;
+        let Some(job) = job.filter(|job| job.metadata.uid.as_ref() == Some(&owner.uid)) else { return Ok(true) };
+        let mut conditions = job.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        Ok(conditions.any(|it| matches!(&*it.type_, "Complete" | "Failed") && it.status == "True"))
     }
 
     async fn is_wanted(&self, clone: &Pod, owner: &OwnerReference) -> kube::Result<bool> {

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, NodeAffinity, Pod, PodCondition, PodSpec, Probe};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use k8s_openapi::jiff::Timestamp;
 use kube::{Resource, ResourceExt};
 use serde_json::{Value, json};
 
-use super::metadata::{COPIED_ANNOTATION, COST_ANNOTATION, Digest};
+use super::metadata::{COPIED_ANNOTATION, COST_ANNOTATION, Digest, IN_PROGRESS_ANNOTATION};
 use super::plan::{Membership, PodState};
-use super::quantity;
-use super::resource::PodMigration;
-use crate::binding::{FINISHED_ANNOTATION, JOB_ANNOTATION, OBSERVER_ANNOTATION, job_name};
-use crate::startup_probes;
+use super::resource::{FINALIZER, PodMigration};
+use crate::binding::{FINISHED_ANNOTATION, JOB_ANNOTATION, OBSERVER_ANNOTATION, SUCCESSOR_ANNOTATION, job_name};
+use crate::{quantity, startup_probes};
 
 /// The label of every pod of the RuntimeClass. Selectors can't match a pod's `runtimeClassName`.
 pub const CLASS_LABEL: &str = "migd.internal/pod";
@@ -26,6 +26,10 @@ pub const GATE: &str = "migd.internal/binding";
 pub const HIDDEN_ANNOTATION: &str = "migd.internal/hidden";
 /// The annotation of a clone that only finds a node: see [`Placement::Scout`].
 const SCOUT_ANNOTATION: &str = "migd.internal/scout";
+/// The container that doubles a scout's requests.
+const ROOM: &str = "migd-room";
+/// A Job counts the end of a pod with this finalizer.
+pub const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 pub const LOWEST_COST: &str = "-2147483647";
 
 pub fn state(pod: &Pod, membership: Membership) -> PodState {
@@ -48,6 +52,8 @@ pub fn state(pod: &Pod, membership: Membership) -> PodState {
         copied: Digest::copied_to(pod),
         is_hidden: pod.annotations().contains_key(HIDDEN_ANNOTATION),
         is_scout: pod.annotations().contains_key(SCOUT_ANNOTATION),
+        is_doubled: containers(pod).any(|container| container.name == ROOM),
+        finished: finished_containers(pod).into_keys().map(str::to_owned).collect(),
         would_fail_startup: containers(pod).any(|container| {
             let is_unready = statuses(pod).any(|it| it.name == container.name && is_past_startup(it) && !it.ready);
             is_unready && container.startup_probe.is_some() && startup_probes::wrap(container).is_none()
@@ -68,6 +74,9 @@ pub fn state(pod: &Pod, membership: Membership) -> PodState {
         is_ready: is_ready(pod),
         has_ended: has_ended(pod),
         is_deleted: is_deleted(pod),
+        is_forced: pod.metadata.deletion_grace_period_seconds == Some(0),
+        is_retained: pod.finalizers().iter().any(|it| it == FINALIZER),
+        is_tracked: is_tracked(pod),
         is_disrupted: holds(pod, "DisruptionTarget"),
     }
 }
@@ -106,6 +115,10 @@ pub fn has_ended(pod: &Pod) -> bool {
     matches!(phase(pod), Some("Succeeded" | "Failed"))
 }
 
+pub fn is_tracked(pod: &Pod) -> bool {
+    pod.finalizers().iter().any(|it| it == TRACKING_FINALIZER)
+}
+
 pub fn is_deleted(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
@@ -132,7 +145,10 @@ pub fn request(pod: &Pod, resource: &str) -> f64 {
 pub fn observer_metadata(model: &Pod, migration: &PodMigration) -> ObjectMeta {
     let (mut labels, mut annotations) = (model.labels().clone(), model.annotations().clone());
     labels.insert(MIGRATION_LABEL.to_owned(), migration.uid().unwrap_or_default());
-    annotations.retain(|key, _| ![AFFINITY_ANNOTATION, COPIED_ANNOTATION, SCOUT_ANNOTATION].contains(&key.as_str()));
+    annotations.retain(|key, _| {
+        ![AFFINITY_ANNOTATION, COPIED_ANNOTATION, IN_PROGRESS_ANNOTATION, SCOUT_ANNOTATION, SUCCESSOR_ANNOTATION]
+            .contains(&key.as_str())
+    });
     annotations.extend([
         (
             JOB_ANNOTATION.to_owned(),
@@ -160,7 +176,7 @@ pub const ORDINAL_LABEL: &str = "apps.kubernetes.io/pod-index";
 pub enum Placement<'a> {
     Scheduled,
     /// The scheduler places no second pod with a ReadWriteOncePod claim. So a first clone lacks these claims. It never
-    /// starts, and is replaced by a pinned one.
+    /// starts, and is replaced by a pinned one. A scout also finds room for a successor, if the first clone had none.
     Scout(&'a [String]),
     Pinned(&'a str),
 }
@@ -171,6 +187,9 @@ pub fn clone_of(source: &Pod, spec: Value, migration: &PodMigration, name: &str,
     metadata.owner_references.get_or_insert_default().extend(migration.controller_owner_ref(&()));
     let annotations = metadata.annotations.get_or_insert_default();
     annotations.insert(COPIED_ANNOTATION.to_owned(), json!(Digest::of(source)).to_string());
+    if migration.status.as_ref().is_some_and(|status| status.keeps_name()) {
+        annotations.insert(SUCCESSOR_ANNOTATION.to_owned(), source.name_any());
+    }
     match placement {
         Placement::Scheduled => spec["schedulingGates"] = json!([{ "name": GATE }]),
         Placement::Pinned(node) => spec["nodeName"] = node.into(),
@@ -181,11 +200,28 @@ pub fn clone_of(source: &Pod, spec: Value, migration: &PodMigration, name: &str,
             for volume in spec["volumes"].as_array_mut().into_iter().flatten().filter(is_exclusive) {
                 *volume = json!({ "name": volume["name"], "emptyDir": {} });
             }
+            if migration.status.as_ref().is_some_and(|status| status.reserves_twice) {
+                let amounts = ["cpu", "memory", "ephemeral-storage"].map(|name| (name, request(source, name)));
+                let amounts = Value::from_iter(
+                    amounts.into_iter().filter(|it| it.1 > 0.0).map(|(name, it)| (name, format!("{it:.3}"))),
+                );
+                let first = &spec["containers"][0];
+                let room = json!({
+                    "name": ROOM, "image": first["image"], "securityContext": first["securityContext"],
+                    "resources": { "requests": amounts, "limits": amounts },
+                });
+                spec["containers"].as_array_mut().into_iter().for_each(|all| all.push(room.clone()));
+            }
         }
     }
+    json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec })
+}
 
-    let affinity = &mut spec["affinity"]["nodeAffinity"];
-    annotations.insert(AFFINITY_ANNOTATION.to_owned(), affinity.to_string());
+/// Restricts a clone's manifest to the requested node, or to others than the source's. Karpenter adds no node for it then.
+pub fn steer(mut clone: Value, source: &Pod, migration: &PodMigration) -> Value {
+    clone["metadata"]["annotations"][AFFINITY_ANNOTATION] =
+        clone["spec"]["affinity"]["nodeAffinity"].to_string().into();
+    let affinity = &mut clone["spec"]["affinity"]["nodeAffinity"];
     let placement = match &migration.spec.target_node {
         Some(target) => json!({ "key": "metadata.name", "operator": "In", "values": [target] }),
         None => json!({ "key": "metadata.name", "operator": "NotIn", "values": [node(source)] }),
@@ -198,7 +234,7 @@ pub fn clone_of(source: &Pod, spec: Value, migration: &PodMigration, name: &str,
         term
     };
     *terms = terms.as_array().cloned().unwrap_or_else(|| vec![json!({})]).into_iter().map(restrict).collect();
-    json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec })
+    clone
 }
 
 /// The manifest of a bare pod's successor. It bypasses the scheduler, to which the clone would look like a rival.
@@ -223,6 +259,11 @@ fn copy(model: &Pod, mut spec: Value, migration: &PodMigration, name: &str) -> (
     };
     for field in ["nodeName", "ephemeralContainers", "overhead", "priority", "preemptionPolicy"] {
         spec[field] = Value::Null;
+    }
+    // The deadline counts from the start of each Pod object.
+    let started = model.status.as_ref().and_then(|status| status.start_time.as_ref());
+    if let Some((limit, started)) = spec["activeDeadlineSeconds"].as_i64().zip(started) {
+        spec["activeDeadlineSeconds"] = json!((limit - Timestamp::now().duration_since(started.0).as_secs()).max(1));
     }
     // Release 0.4 let users write this annotation.
     let original = model.annotations().get(AFFINITY_ANNOTATION);
@@ -355,10 +396,17 @@ mod tests {
             }],
         });
         let source = json!({ "metadata": { "name": "web", "uid": "u" }, "spec": spec });
-        let mut first = clone_of(&pod(&source), spec, &migration(None), "first", Placement::Scheduled);
+        let steered = |model: &Value, target| {
+            let (source, migration) = (pod(model), migration(target));
+            steer(
+                clone_of(&source, model["spec"].clone(), &migration, "clone", Placement::Scheduled),
+                &source,
+                &migration,
+            )
+        };
+        let mut first = steered(&source, None);
         first["spec"]["nodeName"] = "b".into();
-        let second =
-            clone_of(&pod(&first), first["spec"].clone(), &migration(Some("a")), "second", Placement::Scheduled);
+        let second = steered(&first, Some("a"));
         for (clone, operator) in [(&first, "NotIn"), (&second, "In")] {
             let fields = json!([{ "key": "metadata.name", "operator": operator, "values": ["a"] }]);
             let (spec, terms) = (&clone["spec"], json!([{ "matchExpressions": zone, "matchFields": fields }]));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use api::{LifecycleRequest, StopOptions, request};
 use futures::StreamExt;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use kube::api::{ApiResource, DynamicObject, PartialObjectMeta, Patch, PatchParams, PostParams};
 use kube::runtime::controller::{Action, Controller};
 use kube::runtime::events::{Event, EventType, Recorder};
@@ -16,15 +16,15 @@ use kube::runtime::watcher;
 use kube::{Api, Resource, ResourceExt};
 use serde_json::{Value, json};
 
-use super::dependents;
-use super::metadata::{self, COST_ANNOTATION};
+use super::metadata::{self, COST_ANNOTATION, IN_PROGRESS_ANNOTATION};
 use super::metrics::METRICS;
 use super::objects::{self, Backoff, delete, set_finalizer};
 use super::observe::{Observer, Snapshot};
 use super::plan::{Change, Job, Member, Step, Timing, Transfer};
-use super::pods::{self, GATE, HIDDEN_ANNOTATION, LOWEST_COST, MIGRATION_LABEL, Placement};
+use super::pods::{self, GATE, HIDDEN_ANNOTATION, LOWEST_COST, MIGRATION_LABEL, Placement, TRACKING_FINALIZER};
 use super::resource::{FINALIZER, Failure, Phase, PodMigration, Reason, Status};
 use super::transfers::Transfers;
+use super::{dependents, nodes};
 use crate::binding::OBSERVER_ANNOTATION;
 
 /// The pause between two requests to cancel a transfer.
@@ -77,8 +77,10 @@ async fn reconcile(migration: Arc<PodMigration>, context: Arc<Context>) -> Resul
     let api: Api<PodMigration> = objects::beside(&context.observer.kube, &*migration);
     let (mut turn, mut conflicts) = (None, 0);
     while let Some(migration) = api.get_opt(&migration.name_any()).await? {
-        let is_handing_over =
-            migration.status.as_ref().is_some_and(|it| it.phase == Phase::Replacing && !it.keeps_name());
+        let is_handing_over = migration
+            .status
+            .as_ref()
+            .is_some_and(|it| it.phase == Phase::Replacing && !it.keeps_name() && !it.is_of_job());
         if is_handing_over && turn.is_none() {
             turn = Some(context.hand_over.lock().await);
         }
@@ -116,6 +118,12 @@ impl Context {
                 set_finalizer(&api, migration, FINALIZER, false).await?;
             }
             Step::DeleteMigration => delete(&api, migration).await?,
+            Step::Record(status) if status.vacated != observed.status.vacated => {
+                if let Some(source) = snapshot.other(Member::Clone).filter(|pod| pod.uid() == status.source_uid) {
+                    self.excuse(source).await?;
+                }
+                self.record(migration, *status).await?;
+            }
             Step::Record(status) => self.record(migration, *status).await?,
             Step::CreateClone => {
                 let name = observed.status.clone_name.as_deref().unwrap_or_default();
@@ -123,10 +131,16 @@ impl Context {
                 let exclusive = self.exclusive_claims(source).await?;
                 let placement = match &observed.status.target_node {
                     Some(node) => Placement::Pinned(node),
-                    None if exclusive.is_empty() => Placement::Scheduled,
+                    None if exclusive.is_empty() && !observed.status.reserves_twice => Placement::Scheduled,
                     None => Placement::Scout(&exclusive),
                 };
-                match self.create_copy(source, |spec| pods::clone_of(source, spec, migration, name, placement)).await {
+                let home = Api::<Node>::all(kube.clone()).get_opt(pods::node(source).unwrap_or_default()).await?;
+                let is_free = migration.spec.target_node.is_none() && home.iter().any(|it| nodes::repels(it, source));
+                let manifest = |spec| {
+                    let clone = pods::clone_of(source, spec, migration, name, placement);
+                    if is_free { clone } else { pods::steer(clone, source, migration) }
+                };
+                match self.create_copy(source, manifest).await {
                     // A quota, a policy or a namesake.
                     Err(kube::Error::Api(status)) if matches!(status.code, 400 | 403 | 409 | 422) => {
                         let message = format!("can't create the pod's clone {name}: {}", status.message);
@@ -172,7 +186,6 @@ impl Context {
         status.update_conditions();
         let patch = json!({ "metadata": { "resourceVersion": migration.resource_version() }, "status": status });
         let api = objects::beside::<PodMigration>(&self.observer.kube, migration);
-        // Helm doesn't upgrade the CRD, and an earlier one drops the conditions.
         api.patch_status(&migration.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await?;
         if is_new_phase {
             self.announce(migration, &status).await;
@@ -230,6 +243,14 @@ impl Context {
         api.create(&PostParams::default(), &copy).await.map(drop)
     }
 
+    /// Karpenter removes a node once all its remaining pods tolerate that. Other tools are content with the webhook's 404.
+    async fn excuse(&self, source: &Pod) -> kube::Result<()> {
+        let own = source.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten()).map(|it| json!(it));
+        let all = Vec::from_iter(own.chain([json!({ "key": nodes::KARPENTER_TAINT, "operator": "Exists" })]));
+        objects::patch(&objects::beside(&self.observer.kube, source), source, json!({ "spec": { "tolerations": all } }))
+            .await
+    }
+
     /// The names of a pod's ReadWriteOncePod claims.
     async fn exclusive_claims(&self, pod: &Pod) -> kube::Result<Vec<String>> {
         let (api, mut names) = (objects::beside::<PersistentVolumeClaim>(&self.observer.kube, pod), Vec::new());
@@ -254,7 +275,11 @@ impl Context {
         }
         let metadata = |field: &str, key: &str, value: Option<&str>| json!({ "metadata": { field: { key: value } } });
         let patch = match change {
-            Change::Delete | Change::Retire => return delete(&api, pod).await,
+            Change::Delete => return delete(&api, pod).await,
+            Change::Retire => return objects::force_delete(&api, pod).await,
+            Change::Retain | Change::Discard => {
+                return set_finalizer(&api, pod, FINALIZER, change == Change::Retain).await;
+            }
             Change::Reveal | Change::Conceal => {
                 // If the other pod has no address, the kubelet supplies it.
                 let shown =
@@ -268,8 +293,10 @@ impl Context {
                     .await
                     .map(drop);
             }
-            Change::Claim => metadata("labels", MIGRATION_LABEL, snapshot.migration.metadata.uid.as_deref()),
-            Change::Release => metadata("labels", MIGRATION_LABEL, None),
+            Change::Claim | Change::Release => {
+                let uid = snapshot.migration.metadata.uid.as_deref().filter(|_| change == Change::Claim);
+                json!({ "metadata": { "labels": { MIGRATION_LABEL: uid }, "annotations": { IN_PROGRESS_ANNOTATION: uid } } })
+            }
             Change::Demote => metadata("annotations", OBSERVER_ANNOTATION, Some("true")),
             Change::Promote => metadata("annotations", OBSERVER_ANNOTATION, None),
             Change::LowerCost => metadata("annotations", COST_ANNOTATION, Some(LOWEST_COST)),
@@ -278,9 +305,15 @@ impl Context {
                 json!({ "spec": { "schedulingGates": Vec::from_iter(gates.filter(|gate| gate.name != GATE)) } })
             }
             Change::CopyMetadata => metadata::patch(snapshot.pod(Member::Named), pod),
-            Change::HandOver => {
-                let owners = pods::other_owners(pod).into_iter().chain(snapshot.observed.status.workload.clone());
-                json!({ "metadata": { "ownerReferences": Vec::from_iter(owners) } })
+            Change::Detach | Change::HandOver => {
+                let (status, is_heir) = (&snapshot.observed.status, change == Change::HandOver);
+                let controller =
+                    if is_heir { status.workload.clone() } else { snapshot.migration.controller_owner_ref(&()) };
+                let owners = Vec::from_iter(pods::other_owners(pod).into_iter().chain(controller));
+                let others = pod.finalizers().iter().map(String::as_str).filter(|it| *it != TRACKING_FINALIZER);
+                let finalizers =
+                    Vec::from_iter(others.chain((is_heir && status.is_of_job()).then_some(TRACKING_FINALIZER)));
+                json!({ "metadata": { "ownerReferences": owners, "finalizers": finalizers } })
             }
         };
         objects::patch(&api, pod, patch).await

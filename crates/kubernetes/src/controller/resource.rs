@@ -2,8 +2,10 @@
 
 #![allow(clippy::duplicated_attributes, reason = "the columns have equal types")]
 
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
-use kube::{CustomResource, ResourceExt};
+use kube::api::{Patch, PatchParams};
+use kube::{Api, CustomResource, CustomResourceExt, ResourceExt};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +73,11 @@ pub struct Status {
     /// When the holder changed in this phase.
     #[schemars(schema_with = "time")]
     pub switched: Option<Time>,
+    /// Since when the source only keeps its service-account token valid, so that its node can be removed.
+    #[schemars(schema_with = "time")]
+    pub vacated: Option<Time>,
+    /// Whether the scheduler is asked for room for two pods, because its first choice had room for one.
+    pub reserves_twice: bool,
     /// How long the processes were paused, such as `12.3ms`.
     pub downtime: Option<String>,
     /// The pod that stands for the job after a success.
@@ -178,6 +185,11 @@ impl Status {
         self.conditions = ["Progressing", "Succeeded", "Failed"].into_iter().zip(holds).filter_map(condition).collect();
     }
 
+    /// Whether the pod belongs to a Job, which counts how its pods end.
+    pub fn is_of_job(&self) -> bool {
+        self.workload.as_ref().is_some_and(|owner| owner.kind == "Job")
+    }
+
     /// Whether the pod keeps its name, so that it needs a successor.
     pub fn keeps_name(&self) -> bool {
         self.workload.as_ref().is_none_or(|owner| owner.kind == "StatefulSet")
@@ -197,6 +209,13 @@ impl PodMigration {
     pub fn is_active(&self) -> bool {
         !self.phase().is_final() || self.has_finalizer()
     }
+}
+
+/// Helm installs a CRD, but doesn't upgrade it. The API server would drop the fields that an earlier one lacks.
+pub async fn upgrade_definition(kube: &kube::Client) -> kube::Result<()> {
+    let patch = Patch::Merge(serde_json::json!({ "spec": { "versions": PodMigration::crd().spec.versions } }));
+    let api = Api::<CustomResourceDefinition>::all(kube.clone());
+    api.patch_metadata(PodMigration::crd_name(), &PatchParams::default(), &patch).await.map(drop)
 }
 
 // k8s-openapi's feature for schemas would compile those of all its types.

@@ -144,7 +144,8 @@ impl Plugin {
         let first =
             job.and_then(|job| job.pid).with_context(|| format!("job {user} doesn't run on node {}", self.node))?;
         let name = request.volume_path.rsplit('/').nth(1).context("the path isn't that of a published directory")?;
-        let found = rustix::fs::statvfs(paths::in_job(first, &paths::claim_target(name)))?;
+        let target = paths::claim_target(name);
+        let found = crate::job_root::visit(first, || Ok(rustix::fs::statvfs(target)?)).await?;
         let usage =
             |unit, [available, total, free]: [u64; 3]| VolumeUsage { available, total, used: total - free, unit };
         let bytes = [found.f_bavail, found.f_blocks, found.f_bfree].map(|blocks| blocks * found.f_frsize);

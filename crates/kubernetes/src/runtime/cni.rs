@@ -9,7 +9,8 @@ use api::{Client, request};
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use super::pod::{Identity, explain};
+use super::identity::Identity;
+use super::pod::explain;
 use crate::paths::NodeSettings;
 
 const VERSIONS: [&str; 3] = ["0.4.0", "1.0.0", "1.1.0"];

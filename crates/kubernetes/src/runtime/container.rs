@@ -3,9 +3,7 @@
 //! To the kubelet it runs from its start. The holder *launches* it in the job, unless the job has it already: then any
 //! pod *adopts* it, and only copies its output. Until either is possible, as during a migration, it waits.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -13,24 +11,26 @@ use anyhow::{Context, ensure};
 use api::added_containers::{ContainerAction, ContainerState, ContainerStatus, join_path};
 use api::exec::ExecRequest;
 use api::{
-    AttachEvent, AttachInput, ClientError, JobEntry, JobState, LifecycleRequest, StopOptions, TcpEngine, request,
+    AttachEvent, AttachInput, ClientError, JobEntry, JobState, JobUpdate, LifecycleRequest, Limits, StopOptions,
+    TcpEngine, request,
 };
 use nix::libc::SIGKILL;
+use oci_spec::runtime::LinuxResources;
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
-use super::claims;
-use super::definition::Translation;
+use super::cgroups::Cgroups;
+use super::definition::{self, Translation};
 use super::pod::{POLL_INTERVAL, Pod, View, explain, is_transient};
 use super::stdio::{Input, Outputs};
-use super::volumes::{fill_image_volumes, message_file};
+use super::{claims, own_files};
 
-/// The kubelet reads no more of a termination message.
-const MESSAGE_BYTES_MAX: u64 = 4096;
 /// The status of a process that was lost with its job.
 pub const KILLED: u32 = 128 + SIGKILL as u32;
 /// How often the kubelet's ConfigMaps and Secrets are checked for changes.
 const PROJECTION_INTERVAL: Duration = Duration::from_secs(1);
+/// An observer checks its role after this many intervals in any case, because a daemon may not use its cgroups.
+const IDLE_ROUNDS: u32 = 20;
 
 /// How a process has ended.
 #[derive(Debug, Clone, Copy)]
@@ -74,15 +74,27 @@ pub struct Container {
     pub pod: Arc<Pod>,
     /// `None` for the sandbox.
     pub name: Option<String>,
+    /// containerd's ID.
+    id: String,
     translation: Translation,
+    resources: Mutex<LinuxResources>,
     pub phase: watch::Sender<Phase>,
     /// Keeps a signal from overtaking a launch.
     turn: Mutex<()>,
 }
 
 impl Container {
-    pub fn new(pod: Arc<Pod>, name: Option<String>, translation: Translation) -> Container {
-        Container { pod, name, translation, phase: watch::Sender::new(Phase::Created), turn: Mutex::default() }
+    pub fn new(pod: Arc<Pod>, name: Option<String>, id: String, translation: Translation) -> Container {
+        let resources = Mutex::new(translation.resources.clone());
+        Container {
+            pod,
+            name,
+            id,
+            translation,
+            resources,
+            phase: watch::Sender::new(Phase::Created),
+            turn: Mutex::default(),
+        }
     }
 
     /// Starts it, or lets it wait. Then call [`Container::supervise`].
@@ -126,6 +138,12 @@ impl Container {
                 Ok(View { job: Some(_), is_holder: true }) => {}
                 // If it has just become the holder, the controller removes the job with it.
                 Err(error) if self.pod.was_holder() => return Err(error),
+                // The kubelet kills what is left in the pod's cgroup. The controller moves the job back, or stops it.
+                _ if self.name.is_none() && self.pod.cgroups.as_ref().is_some_and(Cgroups::are_in_use) => {
+                    drop(turn);
+                    sleep(POLL_INTERVAL).await;
+                    continue;
+                }
                 _ => break,
             }
             match self.pod.daemon.call(&request::Kill::new(selector, signal)).await {
@@ -135,8 +153,26 @@ impl Container {
             }
             sleep(POLL_INTERVAL).await;
         }
-        self.finish(Exit::now(0));
+        // A Job must not take this for a success.
+        self.finish(Exit::now(128 + signal.unsigned_abs()));
         Ok(())
+    }
+
+    /// Applies `new` resources, or else the latest, if the pod is the holder. Returns whether it is.
+    pub async fn resize(&self, new: Option<LinuxResources>) -> anyhow::Result<bool> {
+        let (_changes, mut resources) = (self.pod.changes.lock().await, self.resources.lock().await);
+        if let Some(new) = new {
+            *resources = new;
+        }
+        let (Some(name), true) = (&self.name, self.pod.view().await?.is_holder) else { return Ok(false) };
+        if let Some(cgroups) = &self.pod.cgroups {
+            cgroups.configure(name, &resources)?;
+            cgroups.update_twin()?;
+        }
+        let (limits, mut changes) = (definition::limits(&resources), JobUpdate::default());
+        (changes.memory_bytes, changes.milli_cpus) = (limits.memory_bytes, limits.milli_cpus);
+        self.pod.request(LifecycleRequest::Container(name.clone(), ContainerAction::Update(changes))).await?;
+        Ok(true)
     }
 
     /// Frees the writable layer after the exit. If that fails, the next launch or the job's removal does it.
@@ -146,6 +182,12 @@ impl Container {
             && self.status_in(&job).is_some_and(|status| !status.state.is_active())
         {
             let _ = self.pod.request(LifecycleRequest::Container(name.clone(), ContainerAction::Remove)).await;
+        }
+        let Some(cgroups) = &self.pod.cgroups else { return };
+        if self.name.is_some() {
+            cgroups.remove_container(&self.id);
+        } else if let Err(error) = cgroups.remove() {
+            log::warn!("can't remove the cgroups of {}: {error:#}", self.label());
         }
     }
 
@@ -188,7 +230,12 @@ impl Container {
                 self.finish(Exit::now(status));
                 return Ok(());
             }
-            (Step::Adopt, Some(job)) => (job.base.id, true),
+            (Step::Adopt, Some(job)) => {
+                if job.node != self.pod.node {
+                    self.lend_cgroup()?;
+                }
+                (job.base.id, true)
+            }
             (Step::Launch, job) => match self.launch(job).await {
                 Ok(id) => (id, false),
                 // A migration has begun, or the daemon restarts. A container that has started all the same is adopted.
@@ -232,6 +279,14 @@ impl Container {
         self.pod.view().await.ok().is_none_or(|view| self.next_step(&view) != Step::Launch)
     }
 
+    fn lend_cgroup(&self) -> anyhow::Result<()> {
+        let lent = self.pod.cgroups.as_ref().map_or(Ok(()), |cgroups| match &self.name {
+            Some(name) => cgroups.lend_container(name, &self.id, &self.translation.resources),
+            None => cgroups.lend(),
+        });
+        lent.with_context(|| format!("can't create the cgroup of {}", self.label()))
+    }
+
     /// Returns the job's ID.
     async fn launch(&self, job: Option<JobEntry>) -> anyhow::Result<String> {
         let (pod, mut definition) = (&self.pod, self.translation.definition.clone());
@@ -244,6 +299,7 @@ impl Container {
             }
             definition.network.policy = super::policy::of_pod(&pod.identity.uid).await?;
             definition.standby = claims::standby(&pod.volumes)?;
+            self.lend_cgroup()?;
             let job = match pod.create_job(definition).await {
                 Ok(job) => job,
                 Err(error) => {
@@ -251,9 +307,7 @@ impl Container {
                     return Err(obstacle.map_or(error.into(), anyhow::Error::msg));
                 }
             };
-            if let Err(error) =
-                job.pid.context("the pause container has exited").and_then(|it| pod.volumes.initialize(it))
-            {
+            if let Err(error) = pod.volumes.initialize(job.pid.context("the pause container has exited")?).await {
                 pod.daemon.call(&request::Kill::new(job.id, SIGKILL)).await?;
                 return Err(error);
             }
@@ -269,14 +323,14 @@ impl Container {
         if self.status_in(job).is_some() {
             pod.request(LifecycleRequest::Container(name.clone(), ContainerAction::Remove)).await?;
         }
-        if let Some(first) = pod.local_pid(job).filter(|_| self.translation.message_file.is_some()) {
-            let path = message_file(first, name);
-            path.parent().map_or(Ok(()), fs::create_dir_all)?;
-            File::create(path)?.set_permissions(Permissions::from_mode(0o666))?;
-        }
         if let Some(first) = pod.local_pid(job) {
-            fill_image_volumes(first, name, &self.translation.image_volumes).await?;
+            own_files::clear_message(first, name).await?;
+            own_files::fill_image_volumes(first, name, &self.translation.image_volumes).await?;
+            for (target, model) in &self.translation.shared_files {
+                own_files::write_shared(first, target, model).await?;
+            }
         }
+        self.lend_cgroup()?;
         pod.request(LifecycleRequest::AddContainer(Box::new(definition))).await?;
         Ok(job.id.clone())
     }
@@ -338,11 +392,10 @@ impl Container {
         if self.status_in(&job).and_then(|it| it.exit.as_ref()).is_some_and(|it| it.out_of_memory) {
             report_oom.await;
         }
-        if let Some((first, to)) = self.pod.local_pid(&job).zip(self.translation.message_file.as_ref()) {
-            let copy = |from: File| io::copy(&mut from.take(MESSAGE_BYTES_MAX), &mut File::create(to)?);
-            if let Err(error) = File::open(message_file(first, name)).and_then(copy) {
-                log::warn!("can't copy the termination message of {}: {error}", self.label());
-            }
+        if let Some((first, to)) = self.pod.local_pid(&job).zip(self.translation.message_file.as_ref())
+            && let Err(error) = own_files::copy_message(first, name, to).await
+        {
+            log::warn!("can't copy the termination message of {}: {error}", self.label());
         }
         exit
     }
@@ -355,7 +408,20 @@ impl Container {
             || Vec::from_iter(projections.values().map(|it| fs::read_link(format!("{}/..data", it.path)).ok()));
         let is_adopted = matches!(self.phase(), Phase::Running { is_adopted: true, .. });
         let mut given = (!is_adopted || projections.is_empty()).then(versions);
-        loop {
+        // Admission may have given this pod other limits than the former holder had.
+        let mut has_limits = !is_adopted || self.translation.definition.request.isolation.limits == Limits::default();
+        for round in (0..IDLE_ROUNDS).cycle() {
+            sleep(PROJECTION_INTERVAL).await;
+            if round + 1 < IDLE_ROUNDS && !self.pod.may_be_holder() {
+                continue;
+            }
+            if !has_limits {
+                let resized = self.resize(None).await;
+                has_limits = resized.unwrap_or_else(|error| {
+                    log::warn!("can't apply the limits of {}: {}", self.label(), explain(&error));
+                    !error.downcast_ref().is_some_and(is_transient)
+                });
+            }
             let now = Some(versions());
             if now != given && self.pod.view().await.is_ok_and(|view| view.is_holder) {
                 let origins = projections.iter().map(|(target, bind)| (join_path(name, target), bind.clone()));
@@ -365,7 +431,6 @@ impl Container {
                     Err(error) => log::warn!("can't update the volumes of {}: {error}", self.label()),
                 }
             }
-            sleep(PROJECTION_INTERVAL).await;
         }
     }
 }

@@ -12,14 +12,15 @@ use api::{
 };
 use oci_spec::runtime::{Linux, LinuxNamespaceType, LinuxResources, Process, Spec};
 
+use super::own_files::{self, image_volume};
 use super::pod::Pod;
-use super::volumes::{Replacement, image_volume};
+use super::volumes::Replacement;
 use crate::binding::{Binding, POD_LABEL};
 
 /// The mounts that every container of migd has.
 const BUILT_IN: [&str; 7] = ["/proc", "/sys", "/sys/fs/cgroup", "/dev", "/dev/pts", "/dev/mqueue", "/dev/shm"];
-/// The files that containerd and the kubelet generate. They are copied into the writable layer.
-const GENERATED: [&str; 3] = ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf"];
+/// containerd generates this file. It is copied into the writable layer.
+const HOSTNAME: &str = "/etc/hostname";
 /// Part of the path of the directories that containerd makes for an image's `VOLUME`s. The writable layer serves for them,
 /// unless it is read-only.
 const IMAGE_VOLUMES: &str = "/io.containerd.grpc.v1.cri/containers/";
@@ -36,6 +37,9 @@ pub struct Translation {
     pub message_file: Option<PathBuf>,
     /// containerd's directories with the initial files of the `VOLUME`s that need a mount.
     pub image_volumes: Vec<PathBuf>,
+    /// The models of the [`own_files::SHARED`] files, by their targets.
+    pub shared_files: BTreeMap<String, PathBuf>,
+    pub resources: LinuxResources,
 }
 
 /// The pod's job, with the sandbox's pause container as its first.
@@ -55,20 +59,24 @@ pub fn of_sandbox(pod: &Pod, spec: &Spec, image: ImageRef) -> anyhow::Result<Tra
     job.sysctls = sysctls.collect::<Result<_, String>>().map_err(anyhow::Error::msg)?;
     let hostname = spec.hostname().as_ref().map(|name| name.parse()).transpose();
     job.container.get_or_insert_default().hostname = hostname.map_err(anyhow::Error::msg)?;
-    Ok(Translation { definition: job, projections: BTreeMap::new(), message_file: None, image_volumes: Vec::new() })
+    Ok(Translation::new(job, linux))
 }
 
 /// The container with this name, for adding it to the pod's job.
 pub fn of_container(pod: &Pod, spec: &Spec, name: &str, image: ImageRef) -> anyhow::Result<Translation> {
     let linux = spec.linux().as_ref().context("it is not a Linux container")?;
-    ensure!(namespace(linux, LinuxNamespaceType::Pid) == Some(None), "each container needs its own PID namespace");
+    let shares_pids = pod.identity.settings.iter().any(|settings| settings.shares_pids);
+    ensure!(
+        namespace(linux, LinuxNamespaceType::Pid).is_some_and(|joined| joined.is_some() == shares_pids),
+        "a container can join another's PID namespace only in a pod with `shareProcessNamespace: true`"
+    );
     ensure!(linux.devices().iter().flatten().next().is_none(), "a container with devices can't migrate");
     let is_masked = linux.masked_paths().iter().flatten().next().is_some();
     ensure!(is_masked, "migd supports neither privileged containers nor `procMount: Unmasked`");
     let mut definition = common(spec, name, image)?;
+    definition.container.get_or_insert_default().shares_pids = shares_pids;
     definition.request.isolation.limits = linux.resources().as_ref().map(limits).unwrap_or_default();
-    let mut own =
-        Translation { definition, projections: BTreeMap::new(), message_file: None, image_volumes: Vec::new() };
+    let mut own = Translation::new(definition, linux);
     for mount in spec.mounts().iter().flatten() {
         let target = mount.destination().to_string_lossy();
         own.add(pod, mount, &target).with_context(|| format!("can't mount {target}"))?;
@@ -96,6 +104,12 @@ pub fn environment(process: &Process) -> Vec<(String, String)> {
 }
 
 impl Translation {
+    fn new(definition: JobDefinition, linux: &Linux) -> Translation {
+        let (projections, message_file, image_volumes, shared_files) = Default::default();
+        let resources = linux.resources().clone().unwrap_or_default();
+        Translation { definition, projections, message_file, image_volumes, shared_files, resources }
+    }
+
     fn add(&mut self, pod: &Pod, mount: &oci_spec::runtime::Mount, target: &str) -> anyhow::Result<()> {
         let has = |option: &str| mount.options().iter().flatten().any(|own| own == option);
         let source = mount.source().as_deref().unwrap_or(Path::new(""));
@@ -112,13 +126,17 @@ impl Translation {
             return Ok(());
         }
         ensure!(!has("rshared") && !has("rslave"), "migd doesn't support mountPropagation");
-        let replacement = pod.volumes.replace(&pod.node, source, has("ro"));
-        if replacement.is_err() && GENERATED.contains(&target) {
+        let mut replacement = pod.volumes.replace(&pod.node, source, has("ro"));
+        if replacement.is_err() && target == HOSTNAME {
             let (found, mut file) = (source.metadata()?, ContainerFile::default());
             (file.path, file.content) = (target.to_owned(), fs::read(source)?);
             (file.owner, file.mode) = ((found.uid(), found.gid()), found.mode() & 0o777);
             self.definition.container.get_or_insert_default().files.push(file);
             return Ok(());
+        }
+        if replacement.is_err() && own_files::SHARED.contains(&target) {
+            self.shared_files.insert(target.to_owned(), source.to_owned());
+            replacement = Ok(Replacement::Mount(own_files::shared(target)));
         }
         let replacement = match replacement? {
             Replacement::Mount(source) => source,

@@ -1,74 +1,23 @@
 //! A pod's job, and what the pod may do with it.
 
-use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
 use api::{
     ApiError, Client, ClientError, ErrorKind, JobDefinition, JobEntry, JobState, JobView, LifecycleReport,
     LifecycleRequest, request,
 };
+use oci_spec::runtime::Spec;
 use tokio::sync::Mutex;
 
+use super::cgroups::Cgroups;
+use super::identity::Identity;
 use super::volumes::Volumes;
-use crate::binding::{self, Binding, FINISHED_ANNOTATION, JOB_ANNOTATION, OBSERVER_ANNOTATION, Role};
+use crate::binding::{self, Binding};
 use crate::paths::NodeSettings;
-use crate::pod_settings::{self, PodSettings};
 
 /// How often the shim asks for a job that it waits for.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// A pod, as containerd describes it.
-#[derive(Debug, Clone)]
-pub struct Identity {
-    pub uid: String,
-    /// `NAMESPACE/NAME`.
-    pub name: String,
-    /// The job that it claims to continue.
-    continues: Option<String>,
-    /// Whether it is forbidden to create a job.
-    pub only_observes: bool,
-    /// The exit codes of the containers that finished before it continued the job.
-    pub finished: BTreeMap<String, u32>,
-    pub settings: Option<PodSettings>,
-}
-
-impl Identity {
-    pub fn new(uid: &str, namespace: &str, name: &str, notes: &HashMap<String, String>) -> anyhow::Result<Identity> {
-        let name = format!("{namespace}/{name}");
-        // The controller couldn't tell when to remove its job.
-        ensure!(binding::creator_of(&binding::job_name(uid)).is_some(), "static pod {name} can't run under migd");
-        let finished = notes.get(FINISHED_ANNOTATION).map(|json| serde_json::from_str(json)).transpose();
-        let settings = notes.get(pod_settings::ANNOTATION).map(|json| serde_json::from_str(json)).transpose();
-        Ok(Identity {
-            settings: settings.with_context(|| format!("pod {name} has an invalid {}", pod_settings::ANNOTATION))?,
-            finished: finished
-                .with_context(|| format!("pod {name} has an invalid {FINISHED_ANNOTATION}"))?
-                .unwrap_or_default(),
-            uid: uid.to_owned(),
-            name,
-            continues: notes.get(JOB_ANNOTATION).filter(|job| binding::creator_of(job).is_some()).cloned(),
-            only_observes: notes.contains_key(OBSERVER_ANNOTATION),
-        })
-    }
-
-    /// The name of the job that is bound to the pod, or else of the one that it may create.
-    pub async fn find_job(&self, daemon: &Client) -> anyhow::Result<String> {
-        let own = binding::job_name(&self.uid);
-        for name in self.continues.iter().chain(self.only_observes.then_some(&own)) {
-            if binding::describe(daemon, name).await?.is_some_and(|job| self.role_in(&job).is_some()) {
-                return Ok(name.clone());
-            }
-        }
-        ensure!(!self.only_observes, "pod {} is part of a migration, but no job is bound to it", self.name);
-        Ok(own)
-    }
-
-    fn role_in(&self, job: &JobEntry) -> Option<Role> {
-        Binding::of(&job.service.labels)?.role(&self.uid)
-    }
-}
 
 /// The pod of this shim.
 #[derive(Debug)]
@@ -80,6 +29,7 @@ pub struct Pod {
     /// The name of the pod's job.
     pub job: String,
     pub volumes: Volumes,
+    pub cgroups: Option<Cgroups>,
     /// Held while the shim adds or removes a container. The daemon would refuse a second change meanwhile.
     pub changes: Mutex<()>,
     was_holder: AtomicBool,
@@ -96,13 +46,14 @@ pub struct View {
 }
 
 impl Pod {
-    pub async fn new(identity: Identity) -> anyhow::Result<Pod> {
+    pub async fn new(identity: Identity, sandbox: &Spec) -> anyhow::Result<Pod> {
         let settings = NodeSettings::read()?;
-        let daemon = Client::new(settings.socket);
+        let daemon = Client::new(&settings.socket);
         let (node, job) = (daemon.call(&request::Status::new()).await?.node, identity.find_job(&daemon).await?);
         let volumes = Volumes::find(&settings.kubelet_root, &identity.uid, &job, identity.settings.as_ref())?;
         let (changes, was_holder, has_created_job) = Default::default();
-        Ok(Pod { identity, daemon, node, job, volumes, changes, was_holder, has_created_job })
+        let cgroups = Cgroups::find(sandbox, &identity, &job, &settings.state);
+        Ok(Pod { identity, daemon, node, job, volumes, cgroups, changes, was_holder, has_created_job })
     }
 
     /// Looks at the job. The pod's role may change at any time, so every action begins with this.
@@ -119,6 +70,12 @@ impl Pod {
     /// Whether the pod was the holder in the last [`View`].
     pub fn was_holder(&self) -> bool {
         self.was_holder.load(Ordering::Relaxed)
+    }
+
+    /// Whether the pod may have become the holder, which needs the job on its node. A [`View`] is costly before that, and a
+    /// drain has many observers.
+    pub fn may_be_holder(&self) -> bool {
+        self.was_holder() || self.cgroups.as_ref().is_none_or(Cgroups::have_job)
     }
 
     /// Whether this sandbox has created the job. Then all its containers run again, also those that had finished.

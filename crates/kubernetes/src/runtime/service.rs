@@ -1,14 +1,12 @@
-//! containerd's task API, version 2. One process serves a sandbox and its containers, and outlasts containerd.
+//! containerd's task API. One process serves a sandbox and its containers, and outlasts containerd.
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use anyhow::Context;
-use api::added_containers::ContainerAction;
 use api::exec::{ExecRequest, WindowSize};
-use api::{Client, JobUpdate, LifecycleRequest, request};
+use api::request;
 use async_trait::async_trait;
 use containerd_shim::api::*;
 use containerd_shim::protos::api::ProcessInfo;
@@ -16,9 +14,8 @@ use containerd_shim::protos::events::task::{TaskCreate, TaskDelete, TaskExit, Ta
 use containerd_shim::protos::protobuf::MessageField;
 use containerd_shim::protos::protobuf::well_known_types::timestamp::Timestamp;
 use containerd_shim::protos::ttrpc;
-use containerd_shim::publisher::RemotePublisher;
-use containerd_shim::util::{convert_to_any, read_spec, write_str_to_file};
-use containerd_shim::{Config, Error, ExitSignal, Flags, Shim, StartOpts, Task, TtrpcContext, TtrpcResult};
+use containerd_shim::util::{convert_to_any, read_spec};
+use containerd_shim::{Error, ExitSignal, Task, TtrpcContext, TtrpcResult};
 use oci_spec::runtime::{LinuxNamespaceType, Process, Spec};
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
@@ -26,73 +23,18 @@ use tokio::sync::watch;
 use super::container::{Container, Exit, KILLED, Phase};
 use super::events::Events;
 use super::exec::{self, Controls};
+use super::identity::Identity;
 use super::image::Containerd;
-use super::pod::{Identity, Pod, View, controls, explain};
+use super::pod::{Pod, View, explain};
 use super::volumes::Volumes;
-use super::{claims, definition, forward, stats, stdio};
-use crate::binding;
-use crate::paths::NodeSettings;
+use super::{claims, definition, ephemeral_storage, forward, stats, stdio};
 
 /// A file in the sandbox's bundle with the names of its job and its pod, until the sandbox has exited.
-const RUNNING_FILE: &str = "running";
+pub const RUNNING_FILE: &str = "running";
 /// The file in a bundle with the path of its shim's binary.
 const BINARY_FILE: &str = "shim-binary-path";
 
-/// Handles one call of containerd, or serves a pod.
-pub async fn run() -> ExitCode {
-    let config = Config { no_reaper: true, no_sub_reaper: true, ..Config::default() };
-    containerd_shim::run::<Launcher>("io.containerd.migd.v2", Some(config)).await;
-    ExitCode::SUCCESS
-}
-
-struct Launcher {
-    containerd: Containerd,
-    exit: Arc<ExitSignal>,
-}
-
-#[async_trait]
-impl Shim for Launcher {
-    type T = Service;
-
-    async fn new(_runtime: &str, flags: &Flags, _config: &mut Config) -> Launcher {
-        let containerd = Containerd { address: flags.address.clone(), namespace: flags.namespace.clone() };
-        Launcher { containerd, exit: Arc::default() }
-    }
-
-    async fn start_shim(&mut self, options: StartOpts) -> Result<String, Error> {
-        let sandbox = annotation(&read_spec(".").await?, "sandbox-id").unwrap_or(&options.id).to_owned();
-        let address = containerd_shim::spawn(options, &sandbox, Vec::new()).await?;
-        write_str_to_file("address", &address).await.map(|()| address)
-    }
-
-    /// If the shim has died, the kubelet takes the pod's containers for dead. So they must be.
-    async fn delete_shim(&mut self) -> Result<DeleteResponse, Error> {
-        if let Some((job, pod)) = std::fs::read_to_string(RUNNING_FILE).unwrap_or_default().split_once(' ') {
-            Volumes::unmount_shared(job);
-            let daemon = Client::new(NodeSettings::read().unwrap_or_default().socket);
-            if let Ok(Some(job)) = binding::describe(&daemon, job).await
-                && let Ok(status) = daemon.call(&request::Status::new()).await
-                && controls(&job, pod, &status.node)
-            {
-                // Otherwise the pod's next sandbox or the controller does that.
-                let _ = daemon.call(&request::Kill::new(job.base.id, nix::libc::SIGKILL)).await;
-            }
-        }
-        Ok(DeleteResponse { exit_status: KILLED, exited_at: Some(Timestamp::now()).into(), ..Default::default() })
-    }
-
-    async fn wait(&mut self) {
-        self.exit.wait().await;
-    }
-
-    async fn create_task_service(&self, publisher: RemotePublisher) -> Service {
-        let events = Events { address: publisher.address, namespace: self.containerd.namespace.clone() };
-        let (containerd, exit) = (self.containerd.clone(), Arc::clone(&self.exit));
-        Service { containerd, exit, events, pod: OnceLock::new(), processes: Mutex::default() }
-    }
-}
-
-struct Service {
+pub struct Service {
     containerd: Containerd,
     exit: Arc<ExitSignal>,
     events: Events,
@@ -125,6 +67,12 @@ impl Entry {
 }
 
 impl Service {
+    /// It publishes its events at containerd's ttrpc `address`.
+    pub fn new(containerd: Containerd, exit: Arc<ExitSignal>, address: String) -> Service {
+        let events = Events { address, namespace: containerd.namespace.clone() };
+        Service { containerd, exit, events, pod: OnceLock::new(), processes: Mutex::default() }
+    }
+
     fn entry(&self, id: &str, exec_id: &str) -> Result<Arc<Entry>, Error> {
         let found = lock(&self.processes).get(&(id.to_owned(), exec_id.to_owned())).cloned();
         found.ok_or_else(|| Error::NotFoundError(format!("process {id} {exec_id}")))
@@ -144,7 +92,7 @@ impl Service {
                 let (namespace, notes) =
                     (required("sandbox-namespace")?, spec.annotations().clone().unwrap_or_default());
                 let identity = Identity::new(required("sandbox-uid")?, namespace, required("sandbox-name")?, &notes)?;
-                let pod = Pod::new(identity).await?;
+                let pod = Pod::new(identity, &spec).await?;
                 Arc::clone(self.pod.get_or_init(|| Arc::new(pod)))
             }
         };
@@ -161,9 +109,10 @@ impl Service {
             pod.volumes.claims().try_for_each(|(_, published)| claims::forbid_backups(published))?;
             let network = spec.linux().as_ref().and_then(|it| definition::namespace(it, LinuxNamespaceType::Network)?);
             let forwarding = forward::serve(Arc::clone(&pod), network.context("it has no network")?.to_owned());
+            tokio::spawn(ephemeral_storage::watch(Arc::clone(&pod)));
             tokio::spawn(async { forwarding.await.inspect_err(|error| log::warn!("can't forward ports: {error:#}")) });
         }
-        Ok(Container::new(pod, name.map(str::to_owned), translation))
+        Ok(Container::new(pod, name.map(str::to_owned), request.id.clone(), translation))
     }
 
     async fn start_entry(&self, request: StartRequest, entry: Arc<Entry>) -> anyhow::Result<()> {
@@ -310,20 +259,8 @@ impl Task for Service {
 
     async fn update(&self, _: &TtrpcContext, request: UpdateTaskRequest) -> TtrpcResult<Empty> {
         let container = &self.entry(&request.id, "")?.container;
-        let limits = definition::limits(&serde_json::from_slice(&request.resources.value).map_err(Error::from)?);
-        let mut changes = JobUpdate::default();
-        (changes.memory_bytes, changes.milli_cpus) = (limits.memory_bytes, limits.milli_cpus);
-        let update = async {
-            let _changes = container.pod.changes.lock().await;
-            if let (Some(name), true) = (&container.name, container.pod.view().await?.is_holder) {
-                container
-                    .pod
-                    .request(LifecycleRequest::Container(name.clone(), ContainerAction::Update(changes)))
-                    .await?;
-            }
-            Ok(Empty::new())
-        };
-        update.await.map_err(failure)
+        let resources = serde_json::from_slice(&request.resources.value).map_err(Error::from)?;
+        container.resize(Some(resources)).await.map(|_| Empty::new()).map_err(failure)
     }
 
     /// Only the pod on the job's node has statistics, so that they aren't counted twice.
@@ -360,7 +297,7 @@ fn pid() -> u32 {
 }
 
 /// An annotation of containerd's CRI plug-in.
-fn annotation<'a>(spec: &'a Spec, name: &str) -> Option<&'a str> {
+pub fn annotation<'a>(spec: &'a Spec, name: &str) -> Option<&'a str> {
     Some(spec.annotations().as_ref()?.get(&format!("io.kubernetes.cri.{name}"))?.as_str())
 }
 

@@ -8,8 +8,6 @@ use std::path::Path;
 
 use containerd_shim::protos::cgroups_v2::metrics::Metrics;
 
-/// Where nodes have the unified hierarchy.
-const CGROUP_ROOTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 /// The unit of the times in proc_pid_stat(5).
 const TICK_USEC: u64 = 10_000;
 
@@ -17,11 +15,10 @@ const TICK_USEC: u64 = 10_000;
 pub fn read(pid: i32) -> Metrics {
     // Without cgroups for its jobs, a daemon leaves them in its own.
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-    let cgroup = groups.lines().find_map(|line| line.strip_prefix("0::")).filter(|path| path.contains("/jobs/"));
-    let read = |file: &str| {
-        let read_in = |root| fs::read_to_string(format!("{root}{}/{file}", cgroup?)).ok();
-        CGROUP_ROOTS.into_iter().find_map(read_in).unwrap_or_default()
-    };
+    let is_own = |path: &&str| path.contains("/jobs/") || path.contains("/migd_");
+    let cgroup = groups.lines().find_map(|line| line.strip_prefix("0::/")).filter(is_own);
+    let cgroup = super::cgroups::root().zip(cgroup).map(|(root, path)| root.join(path));
+    let read = |file: &str| cgroup.as_ref().and_then(|it| fs::read_to_string(it.join(file)).ok()).unwrap_or_default();
     let number = |file| read(file).trim().parse().ok();
     let (cpu, memory) = (read("cpu.stat"), read("memory.stat"));
     let (cpu, memory) = (fields(&cpu), fields(&memory));
@@ -44,7 +41,7 @@ pub fn read(pid: i32) -> Metrics {
 
 /// Sums up a figure in one file of each of the container's processes.
 fn sum(main: i32, file: &str, figure: impl Fn(&str) -> u64) -> u64 {
-    let namespace = |process: &Path| fs::read_link(process.join("ns/pid")).ok();
+    let namespace = |process: &Path| fs::read_link(process.join("ns/mnt")).ok();
     let Some(own) = namespace(Path::new(&format!("/proc/{main}"))) else { return 0 };
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let processes = entries.filter(|entry| namespace(&entry.path()).as_ref() == Some(&own));

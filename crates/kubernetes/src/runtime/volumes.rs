@@ -3,7 +3,7 @@
 //!
 //! | volume | in the job |
 //! | --- | --- |
-//! | emptyDir, termination message | a part of the pod's managed volume |
+//! | emptyDir, termination message, `/etc/hosts`, `/etc/resolv.conf` | a part of the pod's managed volume |
 //! | emptyDir with `medium: Memory` | a part of a tmpfs of the first container |
 //! | claim of migd's driver | its managed volume |
 //! | ConfigMap, Secret, projected, downward API | a read-only bind, whose origin follows the holder and whose copies are in memory |
@@ -16,16 +16,15 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use api::{Alias, Bind, Mount, RequestedSource};
+use api::{Bind, Mount, RequestedSource};
 use nix::mount::{MntFlags, MsFlags};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
-use crate::paths::{claim_target, in_job};
+use super::own_files::{self, OWN, alias};
+use crate::paths::claim_target;
 use crate::pod_settings::PodSettings;
-use crate::{CSI_DRIVER, paths};
+use crate::{CSI_DRIVER, job_root, paths};
 
-/// Where the first container has the pod's managed volume.
-const OWN: &str = "/pod";
 /// The directory of a tmpfs that containers see. They can't have its root.
 const MEMORY_PART: &str = "files";
 /// The size of `/dev/shm` under containerd.
@@ -132,24 +131,25 @@ impl Volumes {
     }
 
     /// Gives the volumes of a new job the group and the mode that the kubelet has given their stand-ins. `first` is
-    /// the PID of its first container. No other one runs yet, so no link can change meanwhile.
-    pub fn initialize(&self, first: i32) -> anyhow::Result<()> {
+    /// the PID of its first container.
+    pub async fn initialize(&self, first: i32) -> anyhow::Result<()> {
+        let create = |path: &Path, model: &Metadata| {
+            fs::create_dir_all(path)?;
+            lchown(path, Some(model.uid()), Some(model.gid()))?;
+            fs::set_permissions(path, model.permissions())
+        };
         for (name, volume) in &self.all {
-            let create = |path: String| {
-                let (model, path) = (volume.path.metadata()?, in_job(first, &path));
-                fs::create_dir_all(&path)?;
-                lchown(&path, Some(model.uid()), Some(model.gid()))?;
-                fs::set_permissions(path, model.permissions())
+            let (path, prepare): (_, fn(&Path, &Metadata) -> _) = match volume.kind {
+                Kind::EmptyDir => (format!("{OWN}/volumes/{name}"), create),
+                Kind::Memory => (format!("{}/{MEMORY_PART}", memory_target(name)), create),
+                Kind::Claim(_) => (claim_target(name), apply_group),
+                Kind::Projected | Kind::Shared => continue,
             };
-            let initialize = || match volume.kind {
-                Kind::EmptyDir => create(format!("{OWN}/volumes/{name}")),
-                Kind::Memory => create(format!("{}/{MEMORY_PART}", memory_target(name))),
-                Kind::Claim(_) => apply_group(&in_job(first, &claim_target(name)), &volume.path.metadata()?),
-                Kind::Projected | Kind::Shared => Ok(()),
-            };
-            initialize().with_context(|| format!("can't prepare volume {name}"))?;
+            let model = volume.path.metadata()?;
+            let prepared = job_root::visit(first, move || prepare(Path::new(&path), &model)).await;
+            prepared.with_context(|| format!("can't prepare volume {name}"))?;
         }
-        Ok(())
+        Ok(own_files::reset(first).await?)
     }
 
     /// Mounts the shared volumes where the job expects them. If two pods of the job are on one node, their mounts stack.
@@ -177,7 +177,7 @@ impl Volumes {
     pub fn replace(&self, node: &str, source: &Path, is_read_only: bool) -> anyhow::Result<Replacement> {
         let inner = source.strip_prefix(&self.directory).ok().and_then(Path::to_str).unwrap_or_default();
         let (name, is_part) = match Vec::from_iter(inner.split('/'))[..] {
-            ["containers", container, _] => return Ok(Replacement::Message(alias(OWN, &message_path(container)))),
+            ["containers", container, _] => return Ok(Replacement::Message(own_files::message(container))),
             ["volumes", _, name, ..] => (name, false),
             ["volume-subpaths", name, ..] => (name, true),
             _ => bail!("{} belongs to node {node}, and can't migrate; use another kind of volume", source.display()),
@@ -209,36 +209,6 @@ impl Volumes {
     }
 }
 
-/// The file with a container's termination message, given the PID of the job's first container.
-pub fn message_file(first: i32, container: &str) -> PathBuf {
-    in_job(first, &format!("{OWN}/{}", message_path(container)))
-}
-
-fn message_path(container: &str) -> String {
-    format!("messages/{container}")
-}
-
-/// The source of a container's `VOLUME` with this index.
-pub fn image_volume(container: &str, index: usize) -> RequestedSource {
-    alias(OWN, &format!("images/{container}/{index}"))
-}
-
-/// Gives the [`image_volume`]s of a container that doesn't run their initial files.
-pub async fn fill_image_volumes(first: i32, container: &str, models: &[PathBuf]) -> anyhow::Result<()> {
-    let directory = in_job(first, &format!("{OWN}/images/{container}"));
-    if directory.exists() {
-        tokio::fs::remove_dir_all(&directory).await?;
-    }
-    for (index, model) in models.iter().enumerate() {
-        fs::create_dir_all(&directory)?;
-        let mut command = std::process::Command::new("cp");
-        command.arg("-a").arg(model).arg(directory.join(index.to_string()));
-        let output = tokio::task::spawn_blocking(move || command.output()).await??;
-        ensure!(output.status.success(), "can't fill a VOLUME: {}", String::from_utf8_lossy(&output.stderr));
-    }
-    Ok(())
-}
-
 fn memory_target(name: &str) -> String {
     format!("/memory/{name}")
 }
@@ -250,10 +220,6 @@ fn tmpfs_bytes(path: &Path) -> Option<u64> {
 
 fn shared_directory(job: &str) -> PathBuf {
     Path::new(paths::RUN).join("shared").join(job)
-}
-
-fn alias(of: &str, path: &str) -> RequestedSource {
-    RequestedSource::Alias(Alias::new(of.to_owned(), path.trim_end_matches('/').to_owned()))
 }
 
 /// The handle of a CSI volume, if it is of migd's driver.

@@ -166,6 +166,12 @@ spec:
                 - PodGone
                 nullable: true
                 type: string
+              reservesTwice:
+                default: false
+                description: >-
+                  Whether the scheduler is asked for room for two pods, because its first choice
+                  had room for one.
+                type: boolean
               resultPodName:
                 description: The pod that stands for the job after a success.
                 nullable: true
@@ -191,6 +197,12 @@ spec:
                 type: string
               targetNode:
                 nullable: true
+                type: string
+              vacated:
+                description: >-
+                  Since when the source only keeps its service-account token valid, so that its
+                  node can be removed.
+                format: date-time
                 type: string
               workload:
                 description: The source's controller. A bare pod has none.

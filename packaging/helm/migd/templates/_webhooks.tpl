@@ -1,18 +1,4 @@
-{{/* The webhooks' certificate in JSON, with base64 values. An upgrade keeps it, and all templates get the same. */}}
-{{- define "migd.certificate" -}}
-{{- if not (hasKey .Values "generatedCertificate") }}
-  {{- $data := (lookup "v1" "Secret" .Release.Namespace "migd-webhooks").data }}
-  {{- if not $data }}
-    {{- $name := printf "migd-webhooks.%s.svc" .Release.Namespace }}
-    {{- $new := genSelfSignedCert $name nil (list $name) 36500 }}
-    {{- $data = dict "tls.crt" (b64enc $new.Cert) "tls.key" (b64enc $new.Key) }}
-  {{- end }}
-  {{- $_ := set .Values "generatedCertificate" (dict "cert" (get $data "tls.crt") "key" (get $data "tls.key")) }}
-{{- end }}
-{{- toJson .Values.generatedCertificate }}
-{{- end }}
-
-{{/* The common fields of a webhook. The argument is the root context and the path. */}}
+{{/* The common fields of a webhook. The argument is the root context and the name. The controller adds the path and the CA. */}}
 {{- define "migd.webhook" -}}
 {{- $root := first . -}}
 name: {{ last . }}.migd.internal
@@ -21,8 +7,6 @@ clientConfig:
   service:
     name: migd-webhooks
     namespace: {{ $root.Release.Namespace }}
-    path: /{{ last . }}/{{ print (last .) ((include "migd.certificate" $root | fromJson).key | b64dec) | sha256sum }}
-  caBundle: {{ (include "migd.certificate" $root | fromJson).cert }}
 {{- end }}
 
 {{/* Match conditions: a request about a pod of the RuntimeClass, from a client other than the controller. */}}
@@ -31,4 +15,27 @@ clientConfig:
   expression: object.spec.?runtimeClassName.orValue('') == 'migd'
 - name: not-controller
   expression: request.userInfo.username != 'system:serviceaccount:{{ .Release.Namespace }}:migd-controller'
+{{- end }}
+
+{{/* The common fields of a webhook that may give a new pod the RuntimeClass. */}}
+{{- define "migd.selectingWebhook" -}}
+{{ include "migd.webhook" . }}
+rules: [{apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE]}]
+sideEffects: None
+matchConditions:
+  - name: no-runtime-class
+    expression: "!has(object.spec.runtimeClassName) && request.namespace != '{{ (first .).Release.Namespace }}'"
+{{- end }}
+
+{{/* The common fields of a webhook that warns about a workload's pods. */}}
+{{- define "migd.workloadWebhook" -}}
+{{ include "migd.webhook" . }}
+rules:
+  - apiGroups: [apps, batch]
+    apiVersions: [v1]
+    resources: [deployments, statefulsets, daemonsets, jobs, cronjobs]
+    operations: [CREATE, UPDATE]
+failurePolicy: Ignore
+timeoutSeconds: 5
+sideEffects: None
 {{- end }}

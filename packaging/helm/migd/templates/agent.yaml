@@ -1,7 +1,4 @@
 {{- if .Values.agent.enabled }}
-{{- if not .Values.network.podCIDRs }}
-{{- fail "set network.podCIDRs to the ranges of the cluster's pods, as in --set 'network.podCIDRs={10.244.0.0/16}'" }}
-{{- end }}
 {{- $daemon := dict "firewall" "respect" "nat-through-firewall" true "direct-network" .Values.network.podCIDRs }}
 {{- $daemon = merge $daemon (dict "kube-proxy-masquerade-bit" 14 "service-table" "/run/migd-kubernetes/services") }}
 {{- with .Values.cpuBaseline }}{{ $_ := set $daemon "cpu-baseline" . }}{{ end }}
@@ -101,6 +98,7 @@ metadata:
   labels: {{- include "migd.labels" . | nindent 4 }}
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch, patch]}
+  - {apiGroups: [""], resources: [nodes/status], verbs: [get, patch]}
   - {apiGroups: [node.k8s.io], resources: [runtimeclasses], resourceNames: [migd], verbs: [get]}
   # The CSI driver checks a pod's RuntimeClass.
   - {apiGroups: [""], resources: [pods], verbs: [get]}
@@ -124,7 +122,7 @@ metadata:
   labels: {{- include "migd.labels" . | nindent 4 }}
 spec:
   matchConstraints:
-    resourceRules: [{apiGroups: [""], apiVersions: [v1], resources: [nodes], operations: [UPDATE]}]
+    resourceRules: [{apiGroups: [""], apiVersions: [v1], resources: [nodes, nodes/status], operations: [UPDATE]}]
   matchConditions:
     - name: agent
       expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:migd-agent'
@@ -133,14 +131,20 @@ spec:
       reason: Forbidden
       message: an agent of migd can change only its own Node
     - expression: >-
-        object.?spec == oldObject.?spec &&
+        [object, oldObject].all(node,
+          dyn(node.spec).all(key, key == 'taints' || dyn(object.spec)[?key] == dyn(oldObject.spec)[?key]) &&
+          dyn(node.status).all(key, key == 'conditions' || dyn(object.status)[?key] == dyn(oldObject.status)[?key])) &&
+        (object.spec.?taints == oldObject.spec.?taints || object.spec.?taints.orValue([]) ==
+          oldObject.spec.?taints.orValue([]).filter(it, it.key != 'startup-taint.cluster-autoscaler.kubernetes.io/migd')) &&
+        object.status.?conditions.orValue([]).filter(it, it.type != 'MigdReady') ==
+          oldObject.status.?conditions.orValue([]).filter(it, it.type != 'MigdReady') &&
         object.metadata.?annotations == oldObject.metadata.?annotations &&
         object.metadata.?finalizers == oldObject.metadata.?finalizers &&
         object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences &&
         [object, oldObject].all(node, node.metadata.?labels.orValue({}).all(key,
           key == 'migd.internal/runtime' || object.metadata.?labels[?key] == oldObject.metadata.?labels[?key]))
       reason: Forbidden
-      message: an agent of migd can change only the label migd.internal/runtime
+      message: an agent of migd can change only the label migd.internal/runtime, its condition and its startup taint
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

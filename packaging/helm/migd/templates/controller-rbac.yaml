@@ -16,15 +16,26 @@ rules:
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [namespaces], verbs: [get]}
   - {apiGroups: [""], resources: [pods/status, persistentvolumeclaims/status], verbs: [patch]}
-  - {apiGroups: [""], resources: [services], verbs: [list]}
+  - {apiGroups: [""], resources: [services, events], verbs: [list]}
+  - {apiGroups: [""], resources: [pods/eviction], verbs: [create]}
+  - {apiGroups: [batch], resources: [jobs], verbs: [get]}
   - {apiGroups: [apps], resources: [statefulsets], verbs: [get]}
-  # OwnerReferencesPermissionEnforcement requires this for handing a pod to its ReplicaSet.
+  # OwnerReferencesPermissionEnforcement requires this for handing a pod to its ReplicaSet or Job.
+  - {apiGroups: [batch], resources: [jobs/finalizers], verbs: [update]}
   - {apiGroups: [apps], resources: [replicasets/finalizers], verbs: [update]}
   - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list]}
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, patch]}
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: [get]}
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    resourceNames: [podmigrations.migd.internal]
+    verbs: [patch]
+  - apiGroups: [admissionregistration.k8s.io]
+    resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations]
+    resourceNames: [migd, zz-migd]
+    verbs: [get, patch]
   {{- range .Values.migration.ownedResources }}
   - {apiGroups: [{{ dir . | dir | trimAll "." | quote }}], resources: [{{ base . }}], verbs: [list, patch, delete]}
   {{- end }}
@@ -45,6 +56,7 @@ metadata:
   name: migd-controller
   labels: {{- include "migd.labels" . | nindent 4 }}
 rules:
+  - {apiGroups: [""], resources: [secrets], resourceNames: [migd-certificate], verbs: [get, patch]}
   - {apiGroups: [""], resources: [podtemplates], resourceNames: [migd-guard], verbs: [get]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]}
   - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [migd-controller], verbs: [get, patch]}

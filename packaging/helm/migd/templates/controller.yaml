@@ -1,4 +1,5 @@
 {{- $selector := dict "app.kubernetes.io/name" "migd" "app.kubernetes.io/component" "controller" }}
+{{- $port := (.Values.webhooks).port | default 8443 }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -7,16 +8,21 @@ metadata:
 spec:
   replicas: {{ .Values.controller.replicas }}
   selector: {matchLabels: {{ toJson $selector }}}
+  {{- if (.Values.webhooks).hostNetwork }}
+  strategy: {rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}
+  {{- end }}
   template:
     metadata:
       labels:
         {{- include "migd.labels" . | nindent 8 }}
         app.kubernetes.io/component: controller
       annotations:
-        migd.internal/certificate: {{ print (include "migd.certificate" . | fromJson).cert (.Values.webhooks).clientCA | sha256sum }}
+        cluster-autoscaler.kubernetes.io/safe-to-evict: "true"
+        migd.internal/client-ca: {{ (.Values.webhooks).clientCA | default "" | quote }}
     spec:
       serviceAccountName: migd-controller
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      hostNetwork: {{ (.Values.webhooks).hostNetwork | default false }}
       priorityClassName: system-cluster-critical
       nodeSelector: {{- include "migd.nodeSelector" . | nindent 8 }}
       tolerations: {{ toJson .Values.controller.tolerations }}
@@ -37,6 +43,11 @@ spec:
             - controller
             - --certificates=/certificates
             - --secret-paths
+            - --register
+            - --port={{ $port }}
+            {{- range .Values.migration.replacingUsers }}
+            - --replacing-user={{ . }}
+            {{- end }}
             {{- if (.Values.webhooks).clientCA }}
             - --client-ca=/certificates/client-ca.crt
             {{- end }}
@@ -48,7 +59,7 @@ spec:
             - --token-grace={{ .Values.migration.tokenGrace }}
             - --scheduling-timeout={{ .Values.migration.schedulingTimeout }}
             - --preparation-timeout={{ .Values.migration.preparationTimeout }}
-          ports: [{name: webhooks, containerPort: 8443}]
+          ports: [{name: webhooks, containerPort: {{ $port }}}]
           readinessProbe:
             httpGet: {port: webhooks, path: /ready, scheme: HTTPS}
             periodSeconds: 2
@@ -71,7 +82,8 @@ spec:
             - {name: certificates, mountPath: /certificates, readOnly: true}
       volumes:
         - {name: daemon, hostPath: {path: /run/migd, type: DirectoryOrCreate}}
-        - {name: certificates, secret: {secretName: migd-webhooks}}
+        - name: certificates
+          downwardAPI: {items: [{path: client-ca.crt, fieldRef: {fieldPath: "metadata.annotations['migd.internal/client-ca']"}}]}
 ---
 apiVersion: v1
 kind: Service

@@ -7,7 +7,11 @@ metadata:
 spec:
   matchConstraints:
     resourceRules: [{apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE]}]
-    namespaceSelector: {matchExpressions: [{key: {{ quote . }}, operator: DoesNotExist}]}
+    namespaceSelector:
+      matchExpressions:
+        - {key: {{ quote . }}, operator: DoesNotExist}
+        # For `helm test`.
+        - {key: kubernetes.io/metadata.name, operator: NotIn, values: [{{ $.Release.Namespace }}]}
   matchConditions: {{- include "migd.usersPods" $ | nindent 4 }}
   validations:
     # Pods that run already can still migrate. Only the webhook gives a new pod this label.

@@ -1,18 +1,29 @@
 # While the controller is down, pods of the RuntimeClass can't be created or evicted, and neither can guards be evicted.
-# Nothing else is blocked.
-{{- $certificate := include "migd.certificate" . | fromJson }}
+# Nor can pods be created that the label migd.internal/migrate selects. Nothing else is blocked.
 apiVersion: v1
 kind: Secret
 metadata:
-  name: migd-webhooks
+  name: migd-certificate
   labels: {{- include "migd.labels" . | nindent 4 }}
-type: kubernetes.io/tls
-data:
-  tls.crt: {{ $certificate.cert }}
-  tls.key: {{ $certificate.key }}
-  {{- with (.Values.webhooks).clientCA }}
-  client-ca.crt: {{ b64enc . }}
-  {{- end }}
+---
+# Webhooks run in the order of these names. A pod is selected after others have added their containers.
+apiVersion: admissionregistration.k8s.io/v1
+kind: MutatingWebhookConfiguration
+metadata:
+  name: zz-migd
+  labels: {{- include "migd.labels" . | nindent 4 }}
+webhooks:
+  - {{- include "migd.selectingWebhook" (list . "labeled-pods") | nindent 4 }}
+    objectSelector: {matchLabels: {migd.internal/migrate: "true"}}
+  - {{- include "migd.selectingWebhook" (list . "labeled-namespaces") | nindent 4 }}
+    namespaceSelector: {matchLabels: {migd.internal/migrate: "true"}}
+    objectSelector: {matchExpressions: [{key: migd.internal/migrate, operator: DoesNotExist}]}
+  # For a StatefulSet or a Job whose running pods were selected by a label that is gone.
+  - {{- include "migd.selectingWebhook" (list . "successors") | nindent 4 }}
+      - name: owner
+        expression: object.metadata.?ownerReferences.orValue([]).exists(owner, owner.kind in ['StatefulSet', 'Job'])
+    failurePolicy: Ignore
+    timeoutSeconds: 2
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
@@ -37,7 +48,7 @@ webhooks:
     matchConditions:
       - name: has-claim
         expression: >-
-          object.spec.template.spec.?runtimeClassName.orValue('') == 'migd' &&
+          object.spec.template.spec.?runtimeClassName.orValue('migd') == 'migd' &&
           object.spec.template.spec.?volumes.orValue([]).exists(volume, has(volume.persistentVolumeClaim))
     failurePolicy: Ignore
     sideEffects: None
@@ -60,6 +71,23 @@ webhooks:
       - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE]}
       - {apiGroups: [""], apiVersions: [v1], resources: [pods/ephemeralcontainers], operations: [UPDATE]}
     matchConditions: {{- include "migd.usersPods" . | nindent 6 }}
+    sideEffects: None
+  - {{- include "migd.workloadWebhook" (list . "labeled-workloads") | nindent 4 }}
+    namespaceSelector: {matchLabels: {migd.internal/migrate: "true"}}
+  - {{- include "migd.workloadWebhook" (list . "workloads") | nindent 4 }}
+    matchConditions:
+      - name: selected
+        expression: >-
+          [object.spec.?jobTemplate.spec.orValue(object.spec).template].exists(pod,
+            pod.spec.?runtimeClassName.orValue('') == 'migd' || 'migd.internal/migrate' in pod.?metadata.labels.orValue({}))
+  - {{- include "migd.webhook" (list . "job-statuses") | nindent 4 }}
+    rules: [{apiGroups: [batch], apiVersions: [v1], resources: [jobs/status], operations: [UPDATE]}]
+    matchConditions:
+      - name: work-queue
+        expression: >-
+          !has(object.spec.completions) &&
+          object.status.?conditions.orValue([]).exists(it, it.type in ['SuccessCriteriaMet', 'Complete'])
+    failurePolicy: Ignore
     sideEffects: None
   - {{- include "migd.webhook" (list . "services") | nindent 4 }}
     rules: [{apiGroups: [""], apiVersions: [v1], resources: [services], operations: [CREATE, UPDATE]}]
@@ -114,7 +142,7 @@ spec:
   matchConditions: {{- include "migd.usersPods" . | nindent 4 }}
   validations:
     - expression: >-
-        ['job', 'observer', 'finished', 'node-affinity', 'hidden', 'copied', 'scout', 'settings'].map(name, 'migd.internal/' + name).all(key,
+        ['job', 'observer', 'finished', 'node-affinity', 'hidden', 'copied', 'scout', 'settings', 'successor'].map(name, 'migd.internal/' + name).all(key,
           object.metadata.?annotations[?key] == oldObject.metadata.?annotations[?key]) &&
         ['migd.internal/pod', 'migd.internal/migration'].all(key,
           object.metadata.?labels[?key] == oldObject.metadata.?labels[?key])

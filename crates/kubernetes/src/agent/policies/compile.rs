@@ -126,7 +126,12 @@ pub fn trim(pod: &mut Pod) {
         init_containers: spec.init_containers.map(only_ports),
         ..PodSpec::default()
     });
-    pod.status = pod.status.take().map(|it| PodStatus { phase: it.phase, pod_ips: it.pod_ips, ..PodStatus::default() });
+    pod.status = pod.status.take().map(|it| PodStatus {
+        phase: it.phase,
+        pod_ips: it.pod_ips,
+        host_ip: it.host_ip,
+        ..PodStatus::default()
+    });
 }
 
 /// Whether a pod will never run again. Another may have its address by now.

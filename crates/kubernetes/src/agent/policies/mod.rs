@@ -6,6 +6,7 @@
 mod compile;
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -25,7 +26,7 @@ use crate::{RUNTIME_CLASS, paths};
 /// How often a pod's job is checked while it doesn't exist, is busy, or has another holder.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often an observer's job is checked. If the controller fails after the handover, the holder is still annotated as one.
-const OBSERVER_INTERVAL: Duration = Duration::from_secs(5);
+const OBSERVER_INTERVAL: Duration = Duration::from_secs(20);
 /// How often a holder's job is checked, in case it was recreated.
 const HOLDER_INTERVAL: Duration = Duration::from_secs(60);
 /// A job on a node that doesn't respond delays the others for at most this long.
@@ -44,11 +45,16 @@ struct Wanted {
 /// By the pods' UIDs.
 type Policies = BTreeMap<String, Wanted>;
 
-/// Keeps the files and the jobs of this node's pods up to date, forever.
+/// Keeps the files and the jobs of this node's pods up to date, forever. `observe` gets all pods after each change.
 ///
 /// # Errors
 /// If a watch ends.
-pub async fn run(client: kube::Client, node: &str, daemon: &api::Client) -> anyhow::Result<()> {
+pub async fn run(
+    client: kube::Client,
+    node: &str,
+    daemon: &api::Client,
+    observe: impl Fn(&[Arc<Pod>]),
+) -> anyhow::Result<()> {
     let mut mirror = Mirror::new(client);
     let policies = mirror.watch("", |_| {}).await?;
     let namespaces = mirror.watch("", |_: &mut Namespace| {}).await?;
@@ -57,6 +63,7 @@ pub async fn run(client: kube::Client, node: &str, daemon: &api::Client) -> anyh
     let mut written = None;
     let pass = || {
         let cluster = Cluster { policies: policies.state(), namespaces: namespaces.state(), pods: pods.state() };
+        observe(&cluster.pods);
         let wanted: Policies = cluster.pods.iter().filter_map(|pod| wanted(pod, node, &cluster)).collect();
         if written.as_ref() != Some(&wanted) {
             written = None;
@@ -195,7 +202,7 @@ mod tests {
     #[test]
     fn pods_that_may_get_a_job_are_checked_sooner_than_holders() {
         assert_eq!(seconds_until_due(pod(false), false, pod(false)), Some(0));
-        assert_eq!(seconds_until_due(pod(true), false, pod(true)), Some(5));
+        assert_eq!(seconds_until_due(pod(true), false, pod(true)), Some(20));
         assert_eq!(seconds_until_due(pod(false), true, pod(false)), Some(60));
     }
 

@@ -81,6 +81,13 @@ impl Claim {
                 Err(note) => self.report(recorder, EventType::Warning, "Lost", note).await,
             }
         }
+        if let Some((to, bytes)) = self.volume.copies.iter().find_map(|copy| copy.sending.as_ref()) {
+            // Equal notes become one event, so there is a new one for each twentieth of the claim.
+            let step_mb = (self.volume.size_bytes.unwrap_or(0) / 20).div_ceil(1 << 20).max(1);
+            let (from, sent_mb) = (&self.volume.node, (bytes >> 20) / step_mb * step_mb);
+            let note = format!("copying the data from node {from} to node {to}: {sent_mb} MB are sent");
+            self.report(recorder, EventType::Normal, "Copying", note).await;
+        }
         let Some(claim) = self.object.as_deref() else { return Ok(()) };
         let (node, time) = self.newest_copy().map(|(copy, since_ms)| (copy.node.clone(), time(since_ms))).unzip();
         let wanted = [

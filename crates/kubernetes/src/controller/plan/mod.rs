@@ -1,7 +1,7 @@
 //! Decides the next step of a migration from what can be observed, without I/O.
 //!
 //! Up to three pods take part. The *source* is the pod to migrate. The *clone* is its copy on the target, owned by the
-//! `PodMigration`. A ReplicaSet gets the clone in the end. The pod of a StatefulSet and a bare pod must keep their
+//! `PodMigration`. A ReplicaSet or a Job gets the clone in the end. The pod of a StatefulSet and a bare pod must keep their
 //! names, so the clone only bridges the time until a *successor* with the source's name runs on the target.
 //!
 //! Each step is one write, which is decided again from fresh state if the controller dies before or after it.
@@ -9,20 +9,21 @@
 //! - At most one of these pods lacks the observer's annotation, so at most one can create a job.
 //! - Before [`Phase::Switching`], the source is the holder, and a failure only deletes the clone.
 //! - From then on, the job needs only the newest pod. If that is deleted, all are, and the job is stopped.
+//! - A Job tracks at most one of these pods, and admission refuses its new pods while it tracks neither.
 //! - Two pods show the job's address only for a moment, in which both are ready.
 //! - Until that has happened, [`admit`] refuses a new pod with the source's name.
 
 #[cfg(test)]
 mod simulation;
+mod terms;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
-use k8s_openapi::jiff::Timestamp;
 
-use super::metadata::{Digest, REVISION_LABEL};
-use super::resource::{Failure, Phase, Reason, Spec, Status};
+pub use self::terms::{Change, Job, Member, Membership, Observed, PodState, Step, Timing, Transfer};
+use super::metadata::REVISION_LABEL;
+use super::resource::{Failure, Phase, Reason, Status};
 use crate::binding::{Binding, Role};
 
 /// How often the job is read while a step waits for it. Pods are watched instead.
@@ -31,183 +32,6 @@ const JOB_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the finished `PodMigration` of an eviction is kept.
 const RETENTION: Duration = Duration::from_hours(1);
-
-/// The time limits of a migration.
-#[derive(Debug, Clone, Copy, clap::Args)]
-pub struct Timing {
-    /// How long a pod's clone may be unschedulable
-    #[arg(long, value_parser = humantime::parse_duration, default_value = "1m")]
-    pub scheduling_timeout: Duration,
-    /// How long a pod's clone may take to become ready
-    #[arg(long, value_parser = humantime::parse_duration, default_value = "10m")]
-    pub preparation_timeout: Duration,
-    /// How long a replaced pod is kept, so that programs reload their service-account token
-    #[arg(long, value_parser = humantime::parse_duration, default_value = "90s")]
-    pub token_grace: Duration,
-}
-
-/// Everything that a decision depends on.
-#[derive(Debug, Clone)]
-pub struct Observed {
-    pub now: Timestamp,
-    pub timing: Timing,
-    pub spec: Spec,
-    pub status: Status,
-    /// The names of the job and of the clone, until the status has them.
-    pub job_name: String,
-    pub clone_name: String,
-    pub has_finalizer: bool,
-    /// Whether the `PodMigration` is being deleted.
-    pub is_cancelled: bool,
-    /// The pod with the source's name.
-    pub named: Option<PodState>,
-    pub clone: Option<PodState>,
-    /// Read before `job`.
-    pub transfer: Transfer,
-    pub job: Job,
-    /// Whether the clone's node can also take a successor.
-    pub has_room: bool,
-    /// Whether the source's ReplicaSet has other pods that are not ready.
-    pub has_unready_siblings: bool,
-    /// Whether the source's StatefulSet still wants a pod with its name.
-    pub is_wanted: bool,
-    /// Whether the source's node is drained, down or gone. It is known only while the source isn't live.
-    pub is_source_node_closed: bool,
-}
-
-/// What matters about a pod.
-#[derive(Debug, Clone, Default)]
-pub struct PodState {
-    pub uid: String,
-    pub node: Option<String>,
-    /// Its controller, unless that is a `PodMigration`.
-    pub workload: Option<OwnerReference>,
-    /// Without the migration's label.
-    pub labels: BTreeMap<String, String>,
-    pub metadata: Digest,
-    /// A clone's record of its model's `metadata`.
-    pub copied: Digest,
-    /// Whether its status omits the address.
-    pub is_hidden: bool,
-    /// Whether it is a clone that only finds a node.
-    pub is_scout: bool,
-    /// Whether an unready container has a startup probe that a copy of the pod would really repeat.
-    pub would_fail_startup: bool,
-    pub membership: Membership,
-    /// The scheduler's explanation, if it has found no node.
-    pub unschedulable: Option<String>,
-    pub has_runtime_class: bool,
-    pub has_token: bool,
-    pub has_lowest_cost: bool,
-    pub is_owned_by_migration: bool,
-    pub is_gated: bool,
-    /// Whether it has the observer's annotation.
-    pub is_observer: bool,
-    /// Whether all its containers have started.
-    pub is_running: bool,
-    pub is_ready: bool,
-    pub has_ended: bool,
-    pub is_deleted: bool,
-    /// Whether its node or a preemption terminates it, rather than its workload or a user.
-    pub is_disrupted: bool,
-}
-
-/// The migration that a pod's label names. The label is a lock.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Membership {
-    #[default]
-    None,
-    This,
-    Other,
-}
-
-/// The state of the job.
-#[derive(Debug, Clone)]
-pub enum Job {
-    /// It can't be read, for this reason.
-    Unknown(String),
-    /// It doesn't exist, or was lost with its node.
-    Absent,
-    Stopped(Binding),
-    Running {
-        binding: Binding,
-        node: String,
-    },
-    Moving {
-        to: String,
-    },
-}
-
-/// This controller's last request to migrate the job.
-#[derive(Debug, Clone, Default)]
-pub enum Transfer {
-    /// There is none, or it has succeeded.
-    #[default]
-    Idle,
-    /// It is queued or running.
-    Busy {
-        to: String,
-    },
-    Failed {
-        to: String,
-        failure: Failure,
-    },
-}
-
-/// One write, or none.
-#[derive(Debug, Clone, PartialEq)]
-pub enum Step {
-    /// Until a pod changes, or this long.
-    Wait(Duration),
-    AddFinalizer,
-    RemoveFinalizer,
-    DeleteMigration,
-    Record(Box<Status>),
-    CreateClone,
-    CreateSuccessor,
-    Change(Member, Change),
-    Bind {
-        old: Binding,
-        new: Binding,
-    },
-    Migrate {
-        to: String,
-    },
-    CancelTransfer,
-    StopJob,
-}
-
-/// One of the pods in [`Observed`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Member {
-    Named,
-    Clone,
-}
-
-/// A change of a pod.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
-    /// Adds the migration's label.
-    Claim,
-    /// Removes it.
-    Release,
-    Ungate,
-    /// Adds the observer's annotation.
-    Demote,
-    /// Removes it, and gives the pod the objects that the former holder owns.
-    Promote,
-    /// Shows the address in its status.
-    Reveal,
-    Conceal,
-    /// Gives the clone the changed labels and annotations of the pod with the source's name.
-    CopyMetadata,
-    LowerCost,
-    /// Gives it the source's controller.
-    HandOver,
-    /// Deletes a former holder, after passing on the objects that it has come to own since.
-    Retire,
-    Delete,
-}
 
 /// The fate of a new pod with the source's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -238,12 +62,16 @@ type Once<T = ()> = Result<T, Step>;
 impl Observed {
     pub fn next_step(&self) -> Step {
         let step = match self.status.phase {
+            _ if self.source().is_some_and(|pod| pod.is_retained) && !self.needs_source() => {
+                Err(Step::Change(Member::Named, Change::Discard))
+            }
             Phase::Succeeded | Phase::Failed => self.clean_up(),
             _ if !self.has_finalizer && self.is_cancelled => Err(Step::Wait(IDLE_INTERVAL)),
             _ if !self.has_finalizer => Err(Step::AddFinalizer),
             Phase::Pending => self.begin(),
             Phase::Preparing => self.prepare(),
             Phase::Migrating => self.migrate(),
+            Phase::Replacing if self.status.is_of_job() => self.hand_over_to_job(),
             Phase::Replacing if !self.status.keeps_name() => self.hand_over(),
             Phase::Switching | Phase::Replacing | Phase::Finishing if matches!(self.job, Job::Absent) => {
                 Err(self.abort(Reason::PodGone, "the pod's job was removed, or lost with its node"))
@@ -306,7 +134,11 @@ impl Observed {
             Membership::This => {}
         }
         let clone = self.clone.as_ref().ok_or(Step::CreateClone)?;
-        if clone.is_scout && self.status.target_node.is_some() {
+        let is_outdated = match self.status.target_node {
+            Some(_) => clone.is_scout,
+            None => self.status.reserves_twice && !clone.is_doubled,
+        };
+        if is_outdated {
             change_if(!clone.is_deleted, Member::Clone, Change::Delete)?;
             return Err(Step::Wait(IDLE_INTERVAL));
         }
@@ -320,14 +152,21 @@ impl Observed {
         change_if(clone.is_gated, Member::Clone, Change::Ungate)?;
         let Some(node) = &clone.node else {
             return Err(match &clone.unschedulable {
-                Some(why) if elapsed > scheduling_timeout => {
-                    self.abort(Reason::NoTarget, format!("no node can take the pod: {why}"))
+                Some(why) if elapsed > scheduling_timeout && !self.is_node_coming => {
+                    let needs = if clone.is_doubled { ", which needs twice its requests to keep its name" } else { "" };
+                    self.abort(Reason::NoTarget, format!("no node can take the pod{needs}: {why}"))
                 }
                 Some(why) => self.wait(&format!("a node: {why}")),
                 None => Step::Wait(IDLE_INTERVAL),
             });
         };
-        if self.status.keeps_name() && !self.has_room {
+        if clone.node == source.node {
+            return Err(self.abort(Reason::Interrupted, format!("node {node} was uncordoned, and has got the clone")));
+        }
+        if self.status.keeps_name() && !self.has_room && !clone.is_doubled {
+            if self.status.target_node.is_none() {
+                return Err(self.record(|status| status.reserves_twice = true));
+            }
             let message = format!("node {node} must have room for twice the pod's requests, so that it keeps its name");
             return Err(self.abort(Reason::NoTarget, message));
         }
@@ -335,6 +174,7 @@ impl Observed {
             return Err(self.record(|status| status.target_node = Some(node.clone())));
         }
         self.await_peer(clone, Some(source))?;
+        self.require_finished(clone)?;
         Ok(self.enter(Phase::Migrating, |status| status.target_node = Some(node.clone())))
     }
 
@@ -353,6 +193,7 @@ impl Observed {
             (_, Job::Moving { .. } | Job::Unknown(_)) => Err(self.wait_for_job()),
             (_, Job::Absent | Job::Stopped(_)) => Err(self.abort(Reason::Interrupted, "the pod's job has stopped")),
             (_, Job::Running { node, .. }) if clone.node.as_ref() == Some(node) => {
+                self.require_finished(clone)?;
                 Ok(self.enter(Phase::Switching, |_| {}))
             }
             (Transfer::Failed { failure, .. }, _) => Err(self.fail(Phase::Aborting, failure.clone())),
@@ -361,16 +202,26 @@ impl Observed {
     }
 
     fn switch_to_clone(&self) -> Once<Step> {
-        let clone = self.require_clone(Reason::PodGone)?;
+        let clone = self.require_heir()?;
         if live(self.source()).is_none() && !self.outlives_source() {
             return Err(self.abort(Reason::PodGone, "the pod was deleted"));
         }
         self.follow(self.source())?;
+        let is_worth_keeping = |pod: &PodState| (pod.has_token || self.status.is_of_job()) && !pod.is_observer;
+        let retains = live(self.source()).is_some_and(|pod| is_worth_keeping(pod) && !pod.is_retained);
+        change_if(retains, Member::Named, Change::Retain)?;
         self.switch((Member::Named, self.source()), (Member::Clone, clone))?;
+        if !self.status.is_of_job() {
+            self.vacate()?;
+        }
+        // The source may have been orphaned or adopted. The clone's cgroup was chosen for one way to continue.
+        let mut adopted = self.status.clone();
+        if let Some(source) = self.source().filter(|source| source.workload.as_ref().is_none_or(is_supported)) {
+            adopted.workload.clone_from(&source.workload);
+        }
+        let can_follow = self.status.keeps_name() || !adopted.keeps_name();
         Ok(self.enter(Phase::Replacing, |status| {
-            if let Some(source) = self.source().filter(|source| source.workload.as_ref().is_none_or(is_supported)) {
-                status.workload.clone_from(&source.workload);
-            }
+            status.workload = if can_follow { adopted.workload } else { status.workload.take() }
         }))
     }
 
@@ -390,12 +241,32 @@ impl Observed {
         Ok(self.succeed(self.status.clone_name.as_ref()))
     }
 
+    /// A Job would delete one of two pods, so it loses the source first. The clone's end counts even if it came in between.
+    fn hand_over_to_job(&self) -> Once<Step> {
+        let clone = self.require_heir()?;
+        if clone.is_owned_by_migration {
+            return match self.source() {
+                Some(source) if source.is_owned_by_migration && self.is_wanted => {
+                    Ok(Step::Change(Member::Clone, Change::HandOver))
+                }
+                Some(source) if source.is_live() && source.is_tracked => {
+                    self.follow(Some(source))?;
+                    Ok(Step::Change(Member::Named, Change::Detach))
+                }
+                _ => Err(self.abort(Reason::PodGone, "the pod has ended, or its Job no longer wants it")),
+            };
+        }
+        self.vacate()?;
+        change_if(self.source().is_some_and(|source| !source.is_deleted), Member::Named, Change::Retire)?;
+        Ok(self.succeed(self.status.clone_name.as_ref()))
+    }
+
     fn await_successor(&self) -> Once<Step> {
         let clone = self.require_clone(Reason::PodGone)?;
         if let Some(source) = self.source() {
             self.follow(Some(source))?;
             self.await_peer(clone, live(Some(source)))?;
-            change_if(!source.is_deleted, Member::Named, Change::Retire)?;
+            change_if(!source.is_forced, Member::Named, Change::Retire)?;
             return Err(self.wait("the source pod to terminate"));
         }
         let is_bare = self.status.workload.is_none();
@@ -428,6 +299,7 @@ impl Observed {
         let successor = successor.ok_or_else(|| self.abort(Reason::PodGone, "the pod was deleted"))?;
         self.follow(Some(successor))?;
         self.switch((Member::Clone, self.clone.as_ref()), (Member::Named, successor))?;
+        self.await_token(self.clone.as_ref(), self.status.switched.as_ref())?;
         if let Some(clone) = live(self.clone.as_ref()) {
             self.await_peer(successor, Some(clone))?;
             return Err(Step::Change(Member::Clone, Change::Retire));
@@ -470,7 +342,7 @@ impl Observed {
         change_if(self.clone.as_ref().is_some_and(|clone| !clone.is_deleted), Member::Clone, Change::Delete)?;
         change_if(live(named).is_some(), Member::Named, Change::Delete)?;
         let pods = || named.into_iter().chain(&self.clone);
-        let is_held = |binding: &Binding| pods().any(|pod| pod.uid == binding.holder);
+        let is_held = |binding: &Binding| pods().any(|pod| pod.uid == binding.holder && !pod.has_ended);
         // Such a pod may have created a job with another name.
         let may_have_job = pods().any(|pod| pod.is_deleted && !pod.is_observer);
         match &self.job {
@@ -486,32 +358,53 @@ impl Observed {
     fn clean_up(&self) -> Once<Step> {
         for (member, pod) in [(Member::Named, &self.named), (Member::Clone, &self.clone)] {
             if let Some(pod) = pod.as_ref().filter(|pod| pod.membership == Membership::This && !pod.is_deleted) {
-                change_if(pod.is_observer, member, Change::Delete)?;
+                // A workload keeps the pod that has its result and its log.
+                change_if(pod.is_observer && !(pod.has_ended && pod.workload.is_some()), member, Change::Delete)?;
                 return Err(Step::Change(member, Change::Release));
             }
         }
         match RETENTION.checked_sub(self.time_since(self.status.since.as_ref())) {
+            _ if self.source().is_some_and(|pod| pod.is_retained) => Ok(Step::Wait(IDLE_INTERVAL)),
             _ if self.has_finalizer => Ok(Step::RemoveFinalizer),
             None if self.spec.eviction && !self.is_cancelled => Ok(Step::DeleteMigration),
             left => Ok(Step::Wait(left.unwrap_or(RETENTION))),
         }
     }
 
-    /// Makes `next` the holder, and waits until programs have reloaded the token, which dies with the former pod.
+    /// Makes `next` the holder, and gives it the address.
     fn switch(&self, former: (Member, Option<&PodState>), next: (Member, &PodState)) -> Once {
         change_if(former.1.is_some_and(|pod| !pod.is_observer), former.0, Change::Demote)?;
-        let Some(switched) = &self.status.switched else {
+        if self.status.switched.is_none() {
             let observers = former.1.map(|pod| pod.uid.clone()).into_iter().collect();
             self.rebind(Binding { holder: next.1.uid.clone(), observers })?;
             change_if(next.1.is_observer, next.0, Change::Promote)?;
             return Err(self.record(|status| status.switched = Some(Time(self.now))));
-        };
+        }
         let shown = former.1.filter(|pod| !pod.is_hidden);
-        self.await_peer(next.1, live(shown))?;
+        self.await_peer(next.1, live(shown).filter(|_| !next.1.has_ended))?;
         change_if(next.1.is_hidden && shown.is_none_or(|pod| pod.is_live() && pod.is_ready), next.0, Change::Reveal)?;
-        change_if(shown.is_some(), former.0, Change::Conceal)?;
-        let left = self.timing.token_grace.saturating_sub(self.time_since(Some(switched)));
-        if live(former.1).is_some_and(|pod| pod.has_token) && !left.is_zero() {
+        change_if(shown.is_some(), former.0, Change::Conceal)
+    }
+
+    /// Lets the drain of the source's node end, and then waits for the token.
+    fn vacate(&self) -> Once {
+        if self.status.vacated.is_none() {
+            return Err(self.record(|status| status.vacated = Some(Time(self.now))));
+        }
+        self.await_token(self.source(), self.status.vacated.as_ref())
+    }
+
+    /// Whether the source's object must outlast its deletion: for its token, or to show whether its Job has counted it.
+    fn needs_source(&self) -> bool {
+        let is_fresh = |since| self.time_since(Some(since)) < self.timing.token_grace;
+        let has_token = self.source().is_some_and(|pod| pod.has_token);
+        self.status.reason.is_none() && self.status.vacated.as_ref().is_none_or(|since| has_token && is_fresh(since))
+    }
+
+    /// Waits until programs have reloaded the token, which dies with the `former` holder.
+    fn await_token(&self, former: Option<&PodState>, since: Option<&Time>) -> Once {
+        let left = self.timing.token_grace.saturating_sub(self.time_since(since));
+        if live(former).is_some_and(|pod| pod.has_token) && !left.is_zero() {
             self.announce("the pod's programs to reload their service-account token")?;
             return Err(Step::Wait(left));
         }
@@ -526,8 +419,11 @@ impl Observed {
     }
 
     /// Whether a job that has migrated continues if its source is deleted. A workload that no longer wants it deletes the
-    /// next pod too, but the deletion of a bare pod may be its user's only request.
+    /// next pod too, but the deletion of a bare pod may be its user's only request. A Job counts it as a failure.
     fn outlives_source(&self) -> bool {
+        if self.status.is_of_job() {
+            return false;
+        }
         self.status.workload.is_some()
             || self.is_source_node_closed
             || self.source().is_some_and(|pod| pod.is_disrupted)
@@ -576,6 +472,19 @@ impl Observed {
     fn require_clone(&self, reason: Reason) -> Once<&PodState> {
         let name = self.status.clone_name.as_deref().unwrap_or_default();
         live(self.clone.as_ref()).ok_or_else(|| self.abort(reason, format!("pod {name} was deleted, or has ended")))
+    }
+
+    /// The clone, once it has the job. That of a Job may have ended.
+    fn require_heir(&self) -> Once<&PodState> {
+        let ended = self.clone.as_ref().filter(|clone| self.status.is_of_job() && !clone.is_deleted);
+        ended.map_or_else(|| self.require_clone(Reason::PodGone), Ok)
+    }
+
+    /// A clone would run a container again that finished between its creation and its start.
+    fn require_finished(&self, clone: &PodState) -> Once {
+        let missed = live(self.source()).and_then(|source| source.finished.difference(&clone.finished).next());
+        missed
+            .map_or(Ok(()), |name| Err(self.abort(Reason::Interrupted, format!("container {name} has just finished"))))
     }
 
     fn wait(&self, what: &str) -> Step {
@@ -644,6 +553,7 @@ fn change_if(is_needed: bool, member: Member, change: Change) -> Once {
     if is_needed { Err(Step::Change(member, change)) } else { Ok(()) }
 }
 
-fn is_supported(workload: &OwnerReference) -> bool {
-    workload.api_version == "apps/v1" && matches!(workload.kind.as_str(), "ReplicaSet" | "StatefulSet")
+/// Whether this kind of controller can be given another pod.
+pub fn is_supported(workload: &OwnerReference) -> bool {
+    matches!((&*workload.api_version, &*workload.kind), ("apps/v1", "ReplicaSet" | "StatefulSet") | ("batch/v1", "Job"))
 }

@@ -16,6 +16,8 @@ use rustls::server::WebPkiClientVerifier;
 use sha2::{Digest, Sha256};
 use tokio_rustls::TlsAcceptor;
 
+/// The names of the certificate and of its key.
+pub const FILES: [&str; 2] = ["tls.crt", "tls.key"];
 /// A drain opens one for each of a node's pods.
 const CONNECTIONS_PER_CLIENT: usize = 512;
 
@@ -40,9 +42,11 @@ pub struct Access {
 }
 
 impl Access {
-    pub fn new(options: &Options) -> anyhow::Result<Access> {
-        let chain = CertificateDer::pem_file_iter(options.certificates.join("tls.crt"))?.collect::<Result<_, _>>()?;
-        let key = std::fs::read(options.certificates.join("tls.key"))?;
+    /// Without an `issued` certificate and key, it reads their files.
+    pub fn new(options: &Options, issued: Option<[Vec<u8>; 2]>) -> anyhow::Result<Access> {
+        let [chain, key] =
+            issued.map_or_else(|| FILES.map(|it| std::fs::read(options.certificates.join(it))), |it| it.map(Ok));
+        let (chain, key) = (CertificateDer::pem_slice_iter(&chain?).collect::<Result<_, _>>()?, key?);
         #[expect(deprecated, reason = "ring is the provider of all of migd; see docs/internals/decisions.md")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = match &options.client_ca {
@@ -68,10 +72,15 @@ impl Access {
         let path = path.strip_prefix('/').filter(|_| has_certificate || !self.needs_certificate)?;
         let Some(secret) = &self.secret else { return Some(path) };
         let (name, given) = path.split_once('/')?;
-        let expected = format!("{:x}", Sha256::new_with_prefix(name).chain_update(secret).finalize());
+        let expected = secret_part(name, secret);
         // The time that comparing hashes takes tells nothing about the secret.
         (Sha256::digest(given) == Sha256::digest(expected)).then_some(name)
     }
+}
+
+/// The second part of a webhook's secret path.
+pub fn secret_part(webhook: &str, key: &[u8]) -> String {
+    format!("{:x}", Sha256::new_with_prefix(webhook).chain_update(key).finalize())
 }
 
 /// Counts the connections of each client.

@@ -1,6 +1,7 @@
 //! Turns the eviction of a pod into a migration.
 //!
 //! The webhook responds with 429, as for an exhausted disruption budget, until the pod has left. Clients retry that.
+//! Then it responds with 404, although the old object may stay for its token.
 //!
 //! An eviction doesn't show its pod, so the webhook gets those of all pods, and must be ignored when it is down. It
 //! therefore annotates the evictions that it allows. An admission policy, which the API server itself evaluates, rejects
@@ -12,7 +13,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::policy::v1::{Eviction, PodDisruptionBudget};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
-use kube::api::{ListParams, PostParams};
+use kube::api::{EvictParams, ListParams, PostParams};
 use kube::core::admission::AdmissionResponse;
 use kube::core::{Selector, SelectorExt, Status};
 use kube::{Api, ResourceExt};
@@ -48,6 +49,23 @@ impl Policy {
     }
 }
 
+/// The options about evictions.
+#[derive(Debug, Clone, clap::Args)]
+pub struct Rules {
+    /// What the eviction of a pod that can't migrate does, unless the pod has its own policy
+    #[arg(long, value_enum, default_value = "Block")]
+    on_obstacle: Policy,
+    /// The evictions of a user whose name contains this replace a pod instead of migrating it
+    #[arg(long, value_name = "TEXT")]
+    replacing_user: Vec<String>,
+}
+
+impl Rules {
+    pub fn policy_of(&self, pod: &Pod) -> Policy {
+        Policy::of(pod).map_or(Policy::Block, |own| own.unwrap_or(self.on_obstacle))
+    }
+}
+
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     Allow {
@@ -77,8 +95,8 @@ impl Verdict {
 
 pub async fn review(
     kube: &kube::Client,
-    default: Policy,
-    namespace: &str,
+    rules: &Rules,
+    (namespace, user): (&str, &str),
     eviction: &Eviction,
     is_dry_run: bool,
 ) -> kube::Result<Verdict> {
@@ -87,7 +105,8 @@ pub async fn review(
     let wanted_uid = options.preconditions.and_then(|preconditions| preconditions.uid);
     // If this were allowed, it would delete a successor that is created before the API server looks for the pod.
     let Some(pod) = Api::<Pod>::namespaced(kube.clone(), namespace).get_opt(&name).await? else {
-        return Ok(Verdict::Gone(format!("pods \"{name}\" not found")));
+        let verdict = if is_dry_run { None } else { evict_successor(kube, namespace, &name).await? };
+        return Ok(verdict.unwrap_or_else(|| Verdict::Gone(format!("pods \"{name}\" not found"))));
     };
     if wanted_uid.is_some() && wanted_uid != pod.uid() {
         return Ok(Verdict::Allow { warning: None });
@@ -106,7 +125,7 @@ pub async fn review(
     let earlier = api.get_opt(&own_name).await?;
     // Most evictions are retries, which must not list the migrations of a whole drain.
     if let Some(earlier) = earlier.as_ref().filter(|earlier| earlier.is_active() && !is_dry_run) {
-        return Ok(progress(earlier));
+        return Ok(progress(earlier, &pod));
     }
     let migrations = api.list(&ListParams::default()).await?;
     let is_involved = |migration: &&PodMigration| pod.labels().get(MIGRATION_LABEL) == migration.metadata.uid.as_ref();
@@ -114,10 +133,13 @@ pub async fn review(
         return Ok(Verdict::Gone(format!("pod {name} has migrated to node {}", pods::node(&pod).unwrap_or_default())));
     }
     if let Some(migration) = migrations.iter().find(is_involved).filter(|it| it.is_active() && !is_dry_run) {
-        return Ok(progress(migration));
+        return Ok(progress(migration, &pod));
     }
     if !pods::is_running(&pod) || pods::is_deleted(&pod) {
         return Ok(Verdict::Allow { warning: None });
+    }
+    if rules.replacing_user.iter().any(|part| user.contains(part)) {
+        return within_budget(kube, &pod, None).await;
     }
     if is_dry_run {
         return Ok(Verdict::Allow { warning: Some(format!("pod {name} would be migrated instead")) });
@@ -128,7 +150,7 @@ pub async fn review(
         if status.phase == Phase::Failed && age(status.since.as_ref()) < FAILURE_VALIDITY {
             let cause = format!("pod {name} was not migrated: {}", status.message.unwrap_or_default());
             let is_obstacle = matches!(status.reason, Some(Reason::Obstacle | Reason::NoTarget));
-            return match Policy::of(&pod).map_or(Policy::Block, |own| own.unwrap_or(default)) {
+            return match rules.policy_of(&pod) {
                 _ if !is_obstacle => Ok(Verdict::Retry(format!("{cause}; this will be retried"))),
                 Policy::Evict => within_budget(kube, &pod, Some(cause)).await,
                 Policy::Block => Ok(Verdict::Retry(format!(
@@ -149,13 +171,42 @@ pub async fn review(
         }
         result => drop(result?),
     }
-    Ok(progress(&migration))
+    Ok(progress(&migration, &pod))
 }
 
-fn progress(migration: &PodMigration) -> Verdict {
-    let detail = migration.status.as_ref().and_then(|status| status.message.as_ref());
-    let detail = detail.map(|message| format!(": {message}")).unwrap_or_default();
-    Verdict::Retry(format!("PodMigration {} is {:?}{detail}", migration.name_any(), migration.phase()))
+fn progress(migration: &PodMigration, pod: &Pod) -> Verdict {
+    let (name, status) = (migration.name_any(), migration.status.clone().unwrap_or_default());
+    if status.vacated.is_some() && status.source_uid == pod.uid() {
+        return Verdict::Gone(format!(
+            "pod {} has migrated to node {}",
+            pod.name_any(),
+            status.target_node.unwrap_or_default()
+        ));
+    }
+    let detail = status.message.map(|message| format!(": {message}")).unwrap_or_default();
+    // The descheduler looks for the first three words.
+    Verdict::Retry(format!("Eviction triggered evacuation: PodMigration {name} is {:?}{detail}", status.phase))
+}
+
+/// A drain that has listed a clone doesn't know its successor. So once the clone is gone, its evictions are passed on.
+async fn evict_successor(kube: &kube::Client, namespace: &str, clone: &str) -> kube::Result<Option<Verdict>> {
+    let migrations = Api::<PodMigration>::namespaced(kube.clone(), namespace).list(&ListParams::default()).await?;
+    let mut statuses = migrations.iter().filter_map(|it| Some((&it.spec.pod_name, it.status.as_ref()?)));
+    let Some((name, status)) = statuses.find(|(_, status)| status.clone_name.as_deref() == Some(clone)) else {
+        return Ok(None);
+    };
+    let api = Api::<Pod>::namespaced(kube.clone(), namespace);
+    let successor = api.get_opt(name).await?.filter(|pod| pod.uid() == status.successor_uid);
+    let Some(node) = successor.as_ref().and_then(pods::node) else { return Ok(None) };
+    if Api::<Node>::all(kube.clone()).get_opt(node).await?.iter().all(nodes::is_open) {
+        return Ok(None);
+    }
+    let state = match api.evict(name, &EvictParams::default()).await {
+        Err(kube::Error::Api(status)) if status.is_not_found() => return Ok(None),
+        Err(kube::Error::Api(status)) => status.message,
+        evicted => evicted.map(|_| "it is terminating".to_owned())?,
+    };
+    Ok(Some(Verdict::Retry(format!("pod {clone} continues as pod {name}: {state}"))))
 }
 
 /// `kubectl drain` retries by name alone, so it would go on to evict a successor. A drain of that pod's own node is

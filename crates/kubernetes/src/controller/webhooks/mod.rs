@@ -2,8 +2,11 @@
 
 mod access;
 mod eviction;
+mod jobs;
 mod mutation;
+mod registration;
 mod rollouts;
+mod selection;
 mod support;
 mod validation;
 
@@ -30,7 +33,7 @@ use tokio::sync::watch;
 
 use super::metrics::{self, METRICS};
 use access::{Access, Clients};
-use eviction::Policy;
+use eviction::Rules;
 
 /// A review holds two objects, each within the API server's limit of 3 MiB.
 const BODY_MAX_BYTES: usize = 7 << 20;
@@ -50,9 +53,12 @@ pub struct Options {
     port: u16,
     #[command(flatten)]
     access: access::Options,
-    /// What the eviction of a pod that can't migrate does, unless the pod has its own policy
-    #[arg(long, value_enum, default_value = "Block")]
-    on_obstacle: Policy,
+    #[command(flatten)]
+    rules: Rules,
+    /// Keep a certificate in the Secret migd-certificate instead of reading one from --certificates, and complete the
+    /// webhooks' configurations with it
+    #[arg(long, requires = "secret_paths")]
+    register: bool,
 }
 
 /// The use that the API server makes of this replica.
@@ -91,9 +97,15 @@ impl Traffic {
 /// # Errors
 /// If it can't listen.
 pub async fn serve(kube: kube::Client, options: &Options, traffic: &Arc<Traffic>) -> anyhow::Result<()> {
+    let issued = if options.register {
+        Some(registration::start(&kube).await.context("can't register the webhooks")?)
+    } else {
+        None
+    };
     let directory = options.access.certificates.display();
-    let access = Access::new(&options.access).with_context(|| format!("can't read the certificates in {directory}"))?;
-    let server = Arc::new(Server { kube, access, policy: options.on_obstacle, traffic: Arc::clone(traffic) });
+    let access =
+        Access::new(&options.access, issued).with_context(|| format!("can't read the certificates in {directory}"))?;
+    let server = Arc::new(Server { kube, access, rules: options.rules.clone(), traffic: Arc::clone(traffic) });
     let addresses = [(Ipv6Addr::UNSPECIFIED, options.port).into(), (Ipv4Addr::UNSPECIFIED, options.port).into()];
     let listener = TcpListener::bind::<&[std::net::SocketAddr]>(&addresses).await.context("can't listen")?;
     let mut clients = Clients::default();
@@ -116,7 +128,7 @@ pub async fn serve(kube: kube::Client, options: &Options, traffic: &Arc<Traffic>
 struct Server {
     kube: kube::Client,
     access: Access,
-    policy: Policy,
+    rules: Rules,
     traffic: Arc<Traffic>,
 }
 
@@ -145,7 +157,7 @@ impl Server {
             ("/ready", _) => (StatusCode::OK, TEXT, b"true".to_vec()),
             ("/metrics", _) => (StatusCode::OK, TEXT, metrics::render().unwrap_or_default().into_bytes()),
             (_, None) => (StatusCode::FORBIDDEN, TEXT, b"only the API server may use the webhooks".to_vec()),
-            (_, Some(webhook)) => match self.traffic.count(review(&self.kube, self.policy, webhook, body)).await {
+            (_, Some(webhook)) => match self.traffic.count(review(&self.kube, &self.rules, webhook, body)).await {
                 Ok(body) => (StatusCode::OK, "application/json", body),
                 Err(error) => {
                     tracing::warn!(webhook, "can't review a request: {error:#}");
@@ -166,7 +178,7 @@ impl Server {
     }
 }
 
-async fn review(kube: &kube::Client, policy: Policy, webhook: &str, body: Incoming) -> anyhow::Result<Vec<u8>> {
+async fn review(kube: &kube::Client, rules: &Rules, webhook: &str, body: Incoming) -> anyhow::Result<Vec<u8>> {
     let body = Limited::new(body, BODY_MAX_BYTES).collect().await.map_err(anyhow::Error::from_boxed)?.to_bytes();
     let request: AdmissionRequest<DynamicObject> = serde_json::from_slice::<AdmissionReview<_>>(&body)?.try_into()?;
     let mut response = AdmissionResponse::from(&request);
@@ -174,12 +186,16 @@ async fn review(kube: &kube::Client, policy: Policy, webhook: &str, body: Incomi
     let object = serde_json::to_value(&request.object)?;
     let response = match webhook {
         "evictions" => {
-            let verdict = eviction::review(kube, policy, namespace, &parse(&object)?, request.dry_run).await?;
+            let user = request.user_info.username.as_deref().unwrap_or_default();
+            let verdict = eviction::review(kube, rules, (namespace, user), &parse(&object)?, request.dry_run).await?;
             verdict.respond(response, &object)?
         }
-        "new-pods" => {
+        "new-pods" | "labeled-pods" | "labeled-namespaces" | "successors" => {
             let mut pod = parse(&object)?;
-            match mutation::prepare(kube, namespace, &mut pod).await? {
+            response.warnings = selection::select(kube, rules, namespace, &mut pod).await?.map(|it| vec![it]);
+            let is_ours = super::pods::has_runtime_class(&pod);
+            let prepared = if is_ours { mutation::prepare(kube, rules, namespace, &mut pod).await? } else { Ok(()) };
+            match prepared {
                 Ok(()) => with_changes(response, &object, &pod)?,
                 Err(refusal) => response.deny(refusal),
             }
@@ -194,7 +210,15 @@ async fn review(kube: &kube::Client, policy: Policy, webhook: &str, body: Incomi
             response.warnings = Some(rollouts::prepare(kube, namespace, &mut deployment).await?);
             with_changes(response, &object, &deployment)?
         }
-        "pods" => validation::pod(kube, namespace, &parse(&object)?).await?.respond(response),
+        "pods" => validation::pod(kube, rules, namespace, &parse(&object)?).await?.respond(response),
+        "workloads" | "labeled-workloads" => {
+            response.warnings = Some(selection::preview(kube, rules, namespace, &object).await?);
+            response
+        }
+        "job-statuses" => match jobs::is_working(kube, namespace, &parse(&object)?).await? {
+            true => response.deny("a pod of this Job has migrated, and is still working"),
+            false => response,
+        },
         "services" => validation::service(kube, namespace, &parse(&object)?).await?.respond(response),
         other => anyhow::bail!("there is no webhook {other}"),
     };

@@ -8,6 +8,7 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use serde_json::json;
 
+use super::eviction::{Policy, Rules};
 use crate::controller::custody::NODE_ANNOTATION;
 use crate::controller::metadata::{self, REVISION_LABEL};
 use crate::controller::plan::{self, Admission};
@@ -17,9 +18,28 @@ use crate::hooks::{self, Action, Moment};
 use crate::pod_settings::{self, PodSettings};
 use crate::startup_probes;
 
+/// The descheduler counts the eviction of a pod with this annotation while that continues in the background.
+const DESCHEDULER_ANNOTATION: &str = "descheduler.alpha.kubernetes.io/request-evict-only";
+/// Without it, cluster-autoscaler keeps the node of a pod that has an emptyDir, no controller or an exhausted budget.
+const AUTOSCALER_ANNOTATION: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
+
 /// Prepares a pod that the controller didn't create, or returns why it is refused. Repeating this changes nothing.
-pub async fn prepare(kube: &kube::Client, namespace: &str, pod: &mut Pod) -> anyhow::Result<Result<(), String>> {
+pub async fn prepare(
+    kube: &kube::Client,
+    rules: &Rules,
+    namespace: &str,
+    pod: &mut Pod,
+) -> anyhow::Result<Result<(), String>> {
     normalize(pod);
+    if super::jobs::is_duplicate(kube, namespace, pod).await? {
+        return Ok(Err("a pod of this Job is migrating, and continues its work".to_owned()));
+    }
+    if pods::controller(pod).is_none_or(plan::is_supported) {
+        let is_never_lost = rules.policy_of(pod) == Policy::Block;
+        for key in [DESCHEDULER_ANNOTATION].into_iter().chain(is_never_lost.then_some(AUTOSCALER_ANNOTATION)) {
+            pod.annotations_mut().entry(key.to_owned()).or_insert_with(|| "true".to_owned());
+        }
+    }
     for name in Vec::from_iter(pods::claims(pod.spec.as_ref()).cloned()) {
         let claim = Api::<PersistentVolumeClaim>::namespaced(kube.clone(), namespace).get_metadata_opt(&name).await?;
         if let Some(node) = claim.and_then(|mut claim| claim.annotations_mut().remove(NODE_ANNOTATION)) {
@@ -48,7 +68,7 @@ pub async fn prepare(kube: &kube::Client, namespace: &str, pod: &mut Pod) -> any
     Ok(Ok(()))
 }
 
-fn normalize(pod: &mut Pod) {
+pub fn normalize(pod: &mut Pod) {
     // The manifest may be a copy of a pod that has migrated.
     pod.annotations_mut().retain(|key, _| !metadata::is_reserved(key));
     pod.labels_mut().retain(|key, _| !metadata::is_reserved(key));
@@ -174,7 +194,8 @@ mod tests {
         #[test]
         fn any_metadata_follows_a_pod(source in any_pod(), changed in any_pod(), mut successor in any_pod()) {
             let migration = PodMigration::new("m", Default::default());
-            let mut clone = pods::clone_of(&source, json!(source.spec), &migration, "clone", Placement::Scheduled);
+            let clone = pods::clone_of(&source, json!(source.spec), &migration, "clone", Placement::Scheduled);
+            let mut clone = pods::steer(clone, &source, &migration);
             let patch = metadata::patch(&changed, &serde_json::from_value(clone.clone()).unwrap());
             json_patch::merge(&mut clone, &patch);
             let clone: Pod = serde_json::from_value(clone).unwrap();

@@ -71,7 +71,6 @@ pub fn check(pod: &Pod, claims: &BTreeMap<String, Claim>) -> Findings {
             (spec.host_network == Some(true), "hostNetwork"),
             (spec.host_pid == Some(true), "hostPID"),
             (spec.host_ipc == Some(true), "hostIPC"),
-            (spec.share_process_namespace == Some(true), "shareProcessNamespace"),
             (spec.host_users == Some(false), "hostUsers: false"),
             (spec.resource_claims.iter().flatten().next().is_some(), "resourceClaims, because devices can't migrate"),
             (security.se_linux_options.is_some_and(|it| it != Default::default()), "seLinuxOptions"),
@@ -113,6 +112,11 @@ fn check_network(findings: &mut Findings, pod: &Pod, settings: &PodSettings) {
             .errors
             .push(format!("a service mesh that depends on a CNI plug-in, which the pod would bypass ({key})"));
     }
+    if pod.spec.iter().any(|spec| spec.readiness_gates.is_some()) {
+        let consequence =
+            "a readiness gate that needs the pod's address, as a load balancer's does, blocks its migration";
+        findings.warnings.push(consequence.to_owned());
+    }
     let ignored = PLUGIN_ANNOTATIONS.into_iter().filter(has);
     findings.warnings.extend(ignored.map(|key| format!("{key} has no effect, because migd runs no other CNI plug-in")));
 }
@@ -144,9 +148,6 @@ fn check_container(findings: &mut Findings, container: &Container) {
 fn check_resources(findings: &mut Findings, place: &str, resources: Option<&ResourceRequirements>) {
     // Huge pages and devices always have a limit.
     for name in resources.and_then(|it| it.limits.as_ref()).into_iter().flat_map(BTreeMap::keys) {
-        if name == "ephemeral-storage" {
-            findings.warnings.push(format!("migd doesn't enforce the limit of ephemeral-storage{place}"));
-        }
         let is_special = !matches!(name.as_str(), "cpu" | "memory" | "ephemeral-storage");
         findings.reject(place, [(is_special, &format!("the resource {name}, which can't migrate"))]);
     }
@@ -172,9 +173,6 @@ fn check_volume(
                 findings.warnings.push(format!(
                     "migd keeps the emptyDir {name} on disk despite medium: Memory, because of its subPath"
                 ));
-            }
-            if directory.size_limit.is_some() && is_on_disk {
-                findings.warnings.push(format!("migd doesn't enforce the sizeLimit of the emptyDir {name}"));
             }
             directory.medium.as_ref().filter(|medium| medium.starts_with("HugePages")).map(|_| "huge pages")
         }
@@ -246,7 +244,6 @@ mod tests {
             (json!({ "hostPID": true }), "hostPID"),
             (json!({ "hostIPC": true }), "hostIPC"),
             (json!({ "hostUsers": false }), "hostUsers"),
-            (json!({ "shareProcessNamespace": true }), "shareProcessNamespace"),
             (json!({ "resourceClaims": [{ "name": "gpu" }] }), "resourceClaims"),
             (json!({ "securityContext": { "seLinuxOptions": { "type": "spc_t" } } }), "seLinuxOptions"),
             (json!({ "securityContext": local }), "AppArmor"),
@@ -286,7 +283,7 @@ mod tests {
             (volume(claim("future"), "/v", false), 1),
             (volume(memory.clone(), "/dev/shm", false), 0),
             (volume(memory, "/v", false), 0),
-            (part, 2),
+            (part, 1),
         ] {
             let findings = check_spec(&spec);
             assert_eq!((findings.errors, findings.warnings.len()), (Vec::new(), warnings), "{spec}");

@@ -7,20 +7,33 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 
-use super::eviction::Policy;
+use super::eviction::{Policy, Rules};
 use super::support::{self, Claim, Findings};
 use crate::CSI_DRIVER;
 use crate::controller::metadata::POLICY_ANNOTATION;
+use crate::controller::plan;
 use crate::controller::pods::{self, CLASS_LABEL};
 
 /// The label of a pod or a namespace that puts it into Istio's ambient mesh.
 const AMBIENT_LABEL: &str = "istio.io/dataplane-mode";
 
-pub async fn pod(kube: &kube::Client, namespace: &str, pod: &Pod) -> kube::Result<Findings> {
+pub async fn pod(kube: &kube::Client, rules: &Rules, namespace: &str, pod: &Pod) -> kube::Result<Findings> {
     let mut findings = support::check(pod, &claims(kube, namespace, pod.spec.as_ref()).await?);
     let around = Api::<Namespace>::all(kube.clone()).get_metadata(namespace).await?;
     if pod.labels().get(AMBIENT_LABEL).or(around.labels().get(AMBIENT_LABEL)).is_some_and(|mode| mode == "ambient") {
         findings.errors.push(format!("{AMBIENT_LABEL}: ambient, because the pod would bypass the mesh"));
+    }
+    if pods::controller(pod).is_none_or(|owner| owner.kind == "StatefulSet") {
+        let loss = "the kubelet's pod totals omit it, and cAdvisor's series lack its labels";
+        findings.warnings.push(format!("after a pod that keeps its name has migrated, {loss}"));
+    }
+    if let Some(owner) = pods::controller(pod).filter(|owner| !plan::is_supported(owner)) {
+        let outcome = match rules.policy_of(pod) {
+            _ if owner.kind == "DaemonSet" => "leave it on its node".to_owned(),
+            Policy::Evict => "evict it".to_owned(),
+            Policy::Block => format!("wait for it, unless it has the annotation {POLICY_ANNOTATION}=Evict"),
+        };
+        findings.warnings.push(format!("the pod of a {} can't migrate, so a drain will {outcome}", owner.kind));
     }
     if let Err(value) = Policy::of(pod) {
         findings.errors.push(format!("{POLICY_ANNOTATION}: {value}; use Block or Evict"));

@@ -1,9 +1,16 @@
 //! Runs the plan against a model of Kubernetes and migd, whose actors take turns at random. The controller decides in
 //! one turn and writes in a later one, and may be killed in between.
 
+mod jobs;
+
+use std::collections::{BTreeMap, BTreeSet};
+
 use fastrand::Rng;
+use k8s_openapi::jiff::Timestamp;
 
 use super::*;
+use crate::controller::metadata::Digest;
+use crate::controller::resource::Spec;
 
 const SOURCE: &str = "web-0";
 const CLONE: &str = "clone";
@@ -19,6 +26,7 @@ enum Kind {
     ReplicaSet,
     StatefulSet,
     Bare,
+    Job,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,6 +83,8 @@ struct World {
     revision: u32,
     is_sibling_healthy: bool,
     has_exclusive_claim: bool,
+    /// Whether the scheduler's first choice has room for one pod only.
+    is_cramped: bool,
     /// The metadata that an operator has last given the job's pod.
     metadata: Digest,
     pods: BTreeMap<String, PodState>,
@@ -94,6 +104,7 @@ struct World {
     may_lose_job: bool,
     has_lost_job: bool,
     steps: Vec<Step>,
+    batch: jobs::Batch,
 }
 
 impl World {
@@ -107,6 +118,7 @@ impl World {
             revision: 1,
             is_sibling_healthy: seed.is_multiple_of(2),
             has_exclusive_claim: seed.is_multiple_of(3),
+            is_cramped: seed.is_multiple_of(5),
             metadata: Digest::default(),
             pods: BTreeMap::new(),
             job_of: BTreeMap::new(),
@@ -122,6 +134,7 @@ impl World {
             may_lose_job: false,
             has_lost_job: false,
             steps: Vec::new(),
+            batch: jobs::Batch::default(),
         };
         world.create(SOURCE, world.template());
         if kind == Kind::ReplicaSet {
@@ -133,13 +146,21 @@ impl World {
     }
 
     fn workload(&self) -> Option<OwnerReference> {
-        let (api_version, kind) = ("apps/v1".to_owned(), format!("{:?}", self.kind));
+        let (api_version, kind) =
+            (if self.kind == Kind::Job { "batch/v1" } else { "apps/v1" }.to_owned(), format!("{:?}", self.kind));
         (self.kind != Kind::Bare).then(|| OwnerReference { api_version, kind, uid: "set".into(), ..Default::default() })
     }
 
     fn template(&self) -> PodState {
         let labels = [("controller-revision-hash".to_owned(), self.revision.to_string())].into();
-        PodState { workload: self.workload(), labels, has_runtime_class: true, has_token: true, ..PodState::default() }
+        PodState {
+            workload: self.workload(),
+            labels,
+            has_runtime_class: true,
+            has_token: true,
+            is_tracked: self.kind == Kind::Job,
+            ..PodState::default()
+        }
     }
 
     fn create(&mut self, name: &str, mut pod: PodState) {
@@ -193,7 +214,8 @@ impl World {
             clone: self.pods.get(CLONE).filter(|pod| pod.membership == Membership::This).cloned(),
             transfer: self.transfer.clone(),
             job,
-            has_room: true,
+            has_room: !self.is_cramped || self.status.target_node.is_some(),
+            is_node_coming: false,
             has_unready_siblings: self.pods.iter().any(is_unready_sibling),
             is_wanted: self.replicas > 0,
             is_source_node_closed: self.faults.contains(&Fault::LoseSource),
@@ -221,9 +243,14 @@ impl World {
             Step::Record(status) => self.status = *status,
             Step::CreateClone => {
                 let clone = World::observer_of(&seen.named.unwrap());
-                let (node, is_gated) = (seen.status.target_node, !self.has_exclusive_claim);
-                let is_scout = self.has_exclusive_claim && node.is_none();
-                self.create(CLONE, PodState { node, is_gated, is_scout, is_owned_by_migration: true, ..clone });
+                let needs_scout = self.has_exclusive_claim || seen.status.reserves_twice;
+                let (node, is_gated) = (seen.status.target_node, !needs_scout);
+                let is_scout = needs_scout && node.is_none();
+                let is_doubled = is_scout && seen.status.reserves_twice;
+                self.create(
+                    CLONE,
+                    PodState { node, is_gated, is_scout, is_doubled, is_owned_by_migration: true, ..clone },
+                );
             }
             Step::CreateSuccessor => {
                 let clone = seen.clone.unwrap();
@@ -246,7 +273,13 @@ impl World {
         let (name, seen_pod) = if member == Member::Named { (SOURCE, &seen.named) } else { (CLONE, &seen.clone) };
         let uid = &seen_pod.as_ref().expect("steps name only observed pods").uid;
         let Some(pod) = self.pods.get_mut(name).filter(|pod| pod.uid == *uid) else { return };
+        // The part of its version that matters to these changes.
+        let version = |pod: &PodState| (pod.is_deleted, pod.has_ended, pod.is_tracked);
+        let is_conditional = matches!(change, Change::Retain | Change::Detach | Change::HandOver);
         match change {
+            _ if is_conditional && seen_pod.as_ref().map(version) != Some(version(pod)) => {}
+            Change::Retain | Change::Discard => pod.is_retained = change == Change::Retain,
+            Change::Detach => (pod.workload, pod.is_owned_by_migration, pod.is_tracked) = (None, true, false),
             Change::Claim => pod.membership = Membership::This,
             Change::Release => pod.membership = Membership::None,
             Change::Ungate => pod.is_gated = false,
@@ -255,8 +288,11 @@ impl World {
             Change::Reveal | Change::Conceal => pod.is_hidden = change == Change::Conceal,
             Change::CopyMetadata => [pod.metadata, pod.copied] = [(); 2].map(|()| seen.named.clone().unwrap().metadata),
             Change::LowerCost => pod.has_lowest_cost = true,
-            Change::HandOver => (pod.workload, pod.is_owned_by_migration) = (self.status.workload.clone(), false),
-            Change::Delete | Change::Retire => pod.is_deleted = true,
+            Change::HandOver => {
+                (pod.workload, pod.is_owned_by_migration) = (self.status.workload.clone(), false);
+                pod.is_tracked = self.status.is_of_job();
+            }
+            Change::Delete | Change::Retire => (pod.is_deleted, pod.is_forced) = (true, change == Change::Retire),
         }
     }
 
@@ -291,13 +327,26 @@ impl World {
         let role = job.as_ref().and_then(|job| job.binding.role(&pod.uid));
         match (&pod.node, job) {
             (_, Some(job)) if role == Some(Role::Holder) && (is_unreachable || job.moving_to.is_some()) => {}
+            // The job is in its cgroup.
+            (Some(node), Some(job))
+                if pod.is_deleted && !self.status.keeps_name() && job.node == *node && role != Some(Role::Holder) => {}
             (_, job) if pod.is_deleted => {
                 let is_near = |job: &SimJob| pod.node.as_ref() == Some(&job.node) || job.binding.observers.is_empty();
                 job.filter(|job| role == Some(Role::Holder) && is_near(job))
                     .into_iter()
                     .for_each(|job| job.is_running = false);
-                self.pods.remove(name);
-                return;
+                if !pod.is_retained && !pod.is_tracked {
+                    self.pods.remove(name);
+                    return;
+                }
+                pod.has_ended = true;
+            }
+            _ if pod.has_ended => {}
+            (Some(node), job) if pod.is_running && self.batch.has_exited && self.job_of[&pod.uid] == "1" => {
+                let here = job.filter(|job| job.node == *node);
+                pod.has_ended = here.is_none() || role == Some(Role::Holder);
+                here.into_iter().for_each(|job| job.is_running = !pod.has_ended);
+                (pod.is_ready, pod.finished) = (false, ["main".to_owned()].into());
             }
             _ if pod.is_gated => {}
             (None, _) if name != CLONE => pod.node = Some("a".into()),
@@ -309,7 +358,7 @@ impl World {
                 pod.is_ready = pod.is_running && (name != SIBLING || self.is_sibling_healthy);
                 pod.is_running = true;
             }
-            (Some(_), Some(_)) if self.has_exclusive_claim => {}
+            (Some(_), Some(_)) if self.has_exclusive_claim || self.is_cramped => {}
             (Some(_), Some(_)) => assert!(name != CLONE || pod.is_running, "the clone starts before it is bound"),
             (Some(_), None) if pod.is_observer => pod.is_ready = false,
             (Some(node), None) => {
@@ -329,6 +378,7 @@ impl World {
     fn workload_controller(&mut self) {
         let template = self.template();
         match (self.kind, self.pods.get_mut(SOURCE)) {
+            (Kind::Job, _) => self.job_controller(),
             (Kind::ReplicaSet, _) => {
                 let mut active =
                     Vec::from_iter(self.pods.values_mut().filter(|it| it.workload.is_some() && it.is_live()));
@@ -388,7 +438,8 @@ impl World {
             Fault::ChangeTemplate => self.revision += 1,
             Fault::Relabel => self.relabel(),
             Fault::LoseSource => {
-                self.pods.retain(|_, pod| pod.uid != "1");
+                self.pods.retain(|_, pod| pod.uid != "1" || pod.is_retained || pod.is_tracked);
+                self.pods.values_mut().filter(|pod| pod.uid == "1").for_each(|pod| pod.is_deleted = true);
                 self.jobs.retain(|name, job| name != "1" || job.node == "b");
             }
         }
@@ -434,12 +485,22 @@ impl World {
         let is_sibling_deleted = self.faults.is_empty()
             && (self.is_sibling_healthy || self.uids <= 3)
             && self.pods.get(SIBLING).is_some_and(|sibling| sibling.is_deleted);
+        // A budget counts ready pods. The webhook holds evictions back while one of its pods has the migration's label.
+        let counted = Vec::from_iter(self.pods.values().filter(|pod| pod.is_ready && !pod.is_deleted));
+        let serving = BTreeSet::from_iter(counted.iter().map(|pod| &self.job_of[&pod.uid]));
+        let is_held = self.pods.values().any(|pod| pod.membership == Membership::This && !pod.is_deleted);
         first_violation([
             (creators.count() > 1, "two pods can create a job"),
             (self.kind != Kind::ReplicaSet && instances.count() > 1, "two instances run"),
             (is_undisturbed && self.has_lost_job, "the job was interrupted"),
             (is_undisturbed && !is_serving, "no pod serves"),
-            (is_undisturbed && readiness.contains(&false), "the address is listed as unready"),
+            (
+                is_undisturbed
+                    && readiness.contains(&false)
+                    && readiness.len() > usize::from(self.faults.contains(&Fault::LoseSource)),
+                "the address is listed as unready",
+            ),
+            (counted.len() > serving.len() && !is_held, "a budget allows an eviction for a pod that it counts twice"),
             (is_sibling_deleted, "a sibling was deleted"),
         ])
     }
@@ -454,6 +515,8 @@ impl World {
                 || pod.is_deleted
         };
         let may_strand = self.status.message.as_ref().is_some_and(|message| message.contains("the job stays on"));
+        // A clone can't terminate while it has a stranded job.
+        let pods = || self.pods.values().filter(|pod| !(may_strand && pod.is_deleted && pod.is_owned_by_migration));
         let holds_its_job = |pod: &PodState| {
             let is_near = |job: &SimJob| may_strand || pod.node.as_ref() == Some(&job.node);
             self.jobs
@@ -462,15 +525,15 @@ impl World {
         };
         let keeps_labels = self.may_lose_job
             || self.faults.contains(&Fault::LoseSource)
-            || self.pods.values().all(|pod| self.job_of[&pod.uid] != "1" || pod.metadata == self.metadata);
+            || pods().all(|pod| self.job_of[&pod.uid] != "1" || pod.metadata == self.metadata);
         let is_counted = self.kind != Kind::Bare || !self.may_lose_job;
         first_violation([
             (!has_ended || self.has_finalizer, "the migration doesn't end"),
-            (self.pods.values().any(is_marked), "a pod is left over"),
-            (!self.pods.values().all(holds_its_job), "a pod lacks its job"),
+            (pods().any(is_marked), "a pod is left over"),
+            (!pods().all(holds_its_job), "a pod lacks its job"),
             (!keeps_labels, "a label was reset"),
-            (self.jobs.len() != self.pods.len(), "a job is left over"),
-            (is_counted && self.pods.len() != self.replicas, "the number of pods is wrong"),
+            (self.jobs.len() != pods().count(), "a job is left over"),
+            (is_counted && pods().count() != self.replicas, "the number of pods is wrong"),
             (self.faults.is_empty() && self.status.phase != Phase::Succeeded, "it failed without a fault"),
         ])
     }
