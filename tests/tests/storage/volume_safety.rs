@@ -173,6 +173,7 @@ fn a_source_that_dies_after_the_commit_has_a_stale_copy() {
     fixture.sh("B", "tc qdisc replace dev eth0 root tbf rate 10mbit burst 64k latency 50ms");
     let mut moving = fixture.migd("A", &["move", "db", "A", "--post-copy"]).spawn().unwrap();
     wait_until("the migration commits", || migd(&fixture, "volume inspect /srv/db", 0).contains("node       A"));
+    assert_says(&migd(&fixture, "volume inspect /srv/db", 0), &["B:/srv/db (stale"]);
     fixture.lab.kill_daemon("B").unwrap();
     assert!(!moving.wait().unwrap().success(), "the migration has ended before the daemon");
     fixture.sh("B", "tc qdisc del dev eth0 root");

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{ApiError, JobStorage, unix_ms};
+use cluster_addr::VolumeRecord;
 use daemon_node::task::{self, boxed};
+use lifecycle::copies::{Mark, VolumeCopy};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -64,6 +66,14 @@ pub(crate) async fn settle(node: &Arc<StorageContext>) {
             tracing::warn!(%error, "can't conclude the interrupted transfer of a volume");
         }
     }
+}
+
+/// This node's copy as its transfer is about to mark it, if that has committed and not yet ended.
+pub(crate) fn committed_copy(node: &StorageContext, volume: &VolumeRecord) -> Result<Option<VolumeCopy>, volumes::StorageError> {
+    let record = copies::seen_from(&node.name, volume);
+    Ok(own_copy::examine(node, volume, Scan::Never)?
+        .filter(|copy| copy.has_left(&record) && node.volumes.try_lock(&volume.id).is_none())
+        .map(|copy| VolumeCopy { mark: Mark::Stale(unix_ms()), ..copy }))
 }
 
 async fn settle_one(node: &Arc<StorageContext>, id: String) -> Result<(), ApiError> {

@@ -108,7 +108,10 @@ pub async fn here(node: &Arc<StorageContext>, volumes: Vec<VolumeRecord>) -> Vec
                     let copy = VolumeCopy { mark: Mark::Stale(as_of_ms), lineage, ..VolumeCopy::default() };
                     Some(own_copy::view(node, &volume, &copy)?)
                 }
-                _ => own_copy::describe(node, &volume)?,
+                _ => match leaving::committed_copy(node, &volume)? {
+ Some(copy) => Some(own_copy::view(node, &volume, &copy)?),
+ None => own_copy::describe(node, &volume)?,
+},
             };
             copy.iter_mut().for_each(|copy| copy.standby = standby.is_some());
             Ok(copy)

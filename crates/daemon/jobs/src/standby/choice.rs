@@ -57,7 +57,8 @@ pub async fn should_leave(node: &Arc<JobContext>, job: &LocalJob, setting: &Stan
 
 /// The old copies of the job's first volume on the nodes that are up, the newest first.
 async fn copies(node: &Arc<JobContext>, job: &LocalJob) -> Vec<CopyView> {
-    let volumes = Vec::from_iter(job.storage().volumes().take(1).cloned());
+    // The job's own record of the volume may date from before its migration.
+    let volumes = Vec::from_iter(job.storage().volumes().take(1).map(|volume| volume.moved_to(&node.name)));
     let mut asked = JoinSet::new();
     for member in node.members.all().into_iter().filter(|it| it.is_alive() && it.record.name != node.name) {
         let (node, volumes) = (Arc::clone(&node.storage), volumes.clone());
