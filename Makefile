@@ -115,10 +115,14 @@ test-all: demo-requirements ## Run all other tests at a commit with its optimize
 	$(if $(filter-out $(ALL_PARTS),$(PARTS)),$(error PARTS must be among: $(ALL_PARTS)))
 	@EXCLUSIVE_PARTS='$(EXCLUSIVE_PARTS)' .ci/test-all $(TARGET_DIR)/test-all $(or $(COMMIT),HEAD) $(PARTS)
 
-lint: quick-lint rustdoc ## Check formatting, links, the benchmark page, Clippy and rustdoc
+lint: quick-lint rustdoc ## Check formatting, links, the benchmark page, Clippy, rustdoc and the eBPF objects
+	.ci/bpf verify
 
 fmt: ## Format the source
 	$(CARGO) fmt --all
+
+bpf: ## Compile the eBPF programs in crates/*/bpf into their checked-in objects
+	.ci/bpf build
 
 reference: ## Regenerate the command and configuration reference from the source
 	UPDATE_REFERENCE=1 $(RUN) reference
@@ -129,6 +133,7 @@ text-lint:
 	$(CARGO) fmt --all --check
 	@.ci/packages python3
 	.ci/links
+	.ci/bpf check
 	docs/benchmarks/update --check
 	tests/servers/page --check
 

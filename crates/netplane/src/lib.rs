@@ -55,6 +55,8 @@ mod pump;
 mod queues;
 mod random;
 mod resolver;
+#[cfg(test)]
+mod samples;
 mod stack;
 mod workers;
 

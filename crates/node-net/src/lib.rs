@@ -12,10 +12,11 @@
 pub mod bypass;
 #[doc(hidden)]
 mod compat;
-mod emit;
 pub mod gateway;
 pub mod links;
 mod metrics;
 pub mod node_settings;
+#[cfg(test)]
+mod samples;
 pub mod shadowing;
 pub mod tunnel;

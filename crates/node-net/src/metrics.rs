@@ -1,5 +1,8 @@
 //! The metrics of the routes to jobs, by which the eBPF programs recognise them.
 
+use sys::net::ebpf::Loader;
+use sys::net::netlink::Network;
+
 /// Metric of a second route to a job's TUN device. It marks the address as announced, so that the eBPF programs reply
 /// to ARP requests and neighbour solicitations for it.
 pub const ANNOUNCED_METRIC: u32 = 49;
@@ -10,3 +13,15 @@ pub const OWN_METRIC: u32 = 50;
 pub const REMOTE_METRIC: u32 = 100;
 /// Metric of a second route to the owner's node. It marks this node as the ARP and NDP proxy for a job on another link.
 pub const PROXY_METRIC: u32 = 99;
+
+/// Configures an object that includes forward.h.
+pub(crate) fn forwarding<'a>(loader: Loader<'a>, has_ethernet: bool, jobs: &[Network], exits: &[u32]) -> Loader<'a> {
+    loader
+        .set("announced_metric", ANNOUNCED_METRIC)
+        .set("own_metric", OWN_METRIC)
+        .set("remote_metric", REMOTE_METRIC)
+        .set("proxy_metric", PROXY_METRIC)
+        .set("ip_offset", if has_ethernet { libc::ETH_HLEN } else { 0 })
+        .networks("jobs", jobs)
+        .fill("exits", exits.iter().map(|device| (*device, true)))
+}

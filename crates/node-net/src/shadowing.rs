@@ -10,14 +10,15 @@ use std::io::{self, ErrorKind, Write};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use sys::net::ebpf::{Arithmetic, Assembler, Condition, Helper, Register, Size, SkbField, tcx_programs};
+use sys::bpf_loader;
+use sys::net::ebpf::{Object, tcx_programs};
 use sys::net::netlink::{Link, Netlink, TcHook};
 use sys::net::packet::FrameSocket;
 use sys::net::tun::create_plain_tap;
 
-use crate::emit::{TC_ACT_SHOT, TC_ACT_UNSPEC, V4};
 use crate::gateway;
 
+const ETH_P_IP: u16 = 0x0800;
 /// The temporary interface from which the packet is injected.
 const DEVICE: &str = "migprobe";
 /// The priority of the filter that drops the packet.
@@ -47,22 +48,17 @@ pub fn earlier_filters(netlink: &mut Netlink, link: &Link) -> io::Result<Vec<Str
 /// # Errors
 /// The kernel rejects a step.
 pub fn is_shadowed(netlink: &mut Netlink, link: &Link, job: Ipv4Addr) -> io::Result<bool> {
-    const BPF_F_INGRESS: i32 = 1;
     let Some(mac) = link.ethernet.filter(|_| link.up) else { return Ok(false) };
     let mut tap = File::from(create_plain_tap(DEVICE)?);
     crate::node_settings::set(&format!("ipv6/conf/{DEVICE}/disable_ipv6"), "1");
     let injector = netlink.link(DEVICE)?.index;
     netlink.set_up(injector, None, None)?;
     netlink.add_clsact(injector)?;
-    let mut inject = Assembler::new();
-    inject.apply(Arithmetic::Set, Register::R1, link.index.cast_signed());
-    inject.apply(Arithmetic::Set, Register::R2, BPF_F_INGRESS);
-    inject.call(Helper::Redirect);
-    inject.finish_with_result();
-    netlink.attach_classifier(injector, PRIORITY, DEVICE, &inject.load_classifier()?)?;
+    let object = load(link.index)?;
+    netlink.attach_classifier(injector, PRIORITY, DEVICE, &object.classifier("inject_probe")?)?;
 
-    let stack = FrameSocket::open_matching(link.index, V4.ethertype, TIMEOUT, &[(MARK_AT, MARK)])?;
-    netlink.attach_classifier(link.index, PRIORITY, DEVICE, &drop_probe().load_classifier()?)?;
+    let stack = FrameSocket::open_matching(link.index, ETH_P_IP, TIMEOUT, &[(MARK_AT, MARK)])?;
+    netlink.attach_classifier(link.index, PRIORITY, DEVICE, &object.classifier("drop_probe")?)?;
     let received = tap.write_all(&probe(mac, job)).and_then(|()| stack.receive(&mut [0; 64]).map(drop));
     netlink.detach_classifier(link.index, PRIORITY)?;
     match received {
@@ -76,26 +72,26 @@ pub fn is_shadowed(netlink: &mut Netlink, link: &Link, job: Ipv4Addr) -> io::Res
 fn probe(mac: [u8; 6], job: Ipv4Addr) -> Vec<u8> {
     let ip = [0x45, 0, 0, 32, 0, 0, 0, 0, 64, 17, 0, 0, 192, 0, 2, 1];
     let udp = [0, 9, 0, 9, 0, 12, 0, 0];
-    [&mac[..], &mac, &V4.ethertype.to_be_bytes(), &ip, &job.octets(), &udp, &MARK.to_be_bytes()].concat()
+    [&mac[..], &mac, &ETH_P_IP.to_be_bytes(), &ip, &job.octets(), &udp, &MARK.to_be_bytes()].concat()
 }
 
-fn drop_probe() -> Assembler {
-    let mut code = Assembler::new();
-    code.load_field(Register::R7, SkbField::Len);
-    let other_length = code.jump_if(Condition::NotEqual, Register::R7, MARK_AT.cast_signed() + 4);
-    code.load_packet(Size::Word, None, MARK_AT.cast_signed());
-    let other_content = code.jump_if(Condition::NotEqual, Register::R0, MARK.cast_signed());
-    code.finish(TC_ACT_SHOT);
-    code.patch_jumps([other_length, other_content]);
-    code.finish(TC_ACT_UNSPEC);
-    code
+fn load(device: u32) -> io::Result<Object> {
+    bpf_loader!("shadowing").set("device", device).set("mark", MARK.to_be()).set("mark_offset", MARK_AT).load()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bypass::tests::in_new_namespace;
-    use crate::emit::TC_ACT_OK;
+    use crate::samples::*;
+
+    #[test]
+    fn only_the_probe_is_dropped() {
+        let (object, probe) = (load(1).unwrap(), probe([0; 6], Ipv4Addr::LOCALHOST));
+        assert_eq!(run(&object.classifier("inject_probe").unwrap(), &probe).0, TC_ACT_REDIRECT);
+        let frames = [probe.clone(), [&probe[..], &[0]].concat(), [&probe[..45], &[0]].concat()];
+        let verdicts = frames.map(|frame| run(&object.classifier("drop_probe").unwrap(), &frame).0);
+        assert_eq!(verdicts, [TC_ACT_SHOT, TC_ACT_UNSPEC, TC_ACT_UNSPEC]);
+    }
 
     #[test]
     fn only_a_filter_that_accepts_packets_shadows() {
@@ -108,7 +104,7 @@ mod tests {
             let link = netlink.link("eth0").unwrap();
             assert!(earlier_filters(&mut netlink, &link).unwrap().is_empty());
             for (verdict, expected) in [(TC_ACT_UNSPEC, false), (TC_ACT_SHOT, false), (TC_ACT_OK, true)] {
-                let mut code = Assembler::new();
+                let mut code = sys::net::ebpf::Assembler::new();
                 code.finish(verdict);
                 netlink.attach_classifier(index, 1, "other", &code.load_classifier().unwrap()).unwrap();
                 assert_eq!(is_shadowed(&mut netlink, &link, Ipv4Addr::new(10, 77, 0, 0)).unwrap(), expected);

@@ -38,6 +38,7 @@ mod btf;
 #[doc(hidden)]
 mod compat;
 mod errno;
+mod kernel_memory;
 
 #[doc(hidden)]
 #[allow(deprecated)]

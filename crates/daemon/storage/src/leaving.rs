@@ -69,7 +69,10 @@ pub(crate) async fn settle(node: &Arc<StorageContext>) {
 }
 
 /// This node's copy as its transfer is about to mark it, if that has committed and not yet ended.
-pub(crate) fn committed_copy(node: &StorageContext, volume: &VolumeRecord) -> Result<Option<VolumeCopy>, volumes::StorageError> {
+pub(crate) fn committed_copy(
+    node: &StorageContext,
+    volume: &VolumeRecord,
+) -> Result<Option<VolumeCopy>, volumes::StorageError> {
     let record = copies::seen_from(&node.name, volume);
     Ok(own_copy::examine(node, volume, Scan::Never)?
         .filter(|copy| copy.has_left(&record) && node.volumes.try_lock(&volume.id).is_none())

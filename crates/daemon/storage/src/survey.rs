@@ -109,9 +109,9 @@ pub async fn here(node: &Arc<StorageContext>, volumes: Vec<VolumeRecord>) -> Vec
                     Some(own_copy::view(node, &volume, &copy)?)
                 }
                 _ => match leaving::committed_copy(node, &volume)? {
- Some(copy) => Some(own_copy::view(node, &volume, &copy)?),
- None => own_copy::describe(node, &volume)?,
-},
+                    Some(copy) => Some(own_copy::view(node, &volume, &copy)?),
+                    None => own_copy::describe(node, &volume)?,
+                },
             };
             copy.iter_mut().for_each(|copy| copy.standby = standby.is_some());
             Ok(copy)

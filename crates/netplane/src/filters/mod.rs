@@ -4,11 +4,10 @@
 //! * [`syn_limiter`] limits the rate of SYNs in the net thread, and detects floods.
 //! * [`flood`] is an eBPF filter that drops most of a flood before the net thread reads it.
 //! * [`cookies`] responds to the SYNs of a flood ahead of that filter.
-//! * [`flow_hash`] identifies connections in eBPF programs, and [`siphash`] computes cookies there.
+//! * [`flow_hash`] identifies connections in eBPF programs.
 
 pub(crate) mod cookies;
 pub(crate) mod flood;
 pub(crate) mod flow_hash;
 pub(crate) mod seccomp;
-pub(crate) mod siphash;
 pub(crate) mod syn_limiter;

@@ -8,13 +8,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use sys::net::ebpf::Arithmetic::{Add, And, Set, ShiftLeft, ShiftRight, Xor};
-use sys::net::ebpf::Condition::AtLeast;
-use sys::net::ebpf::Register::{R0, R1, R2, R7};
-use sys::net::ebpf::{Assembler, SharedWords};
+use sys::bpf_loader;
+use sys::net::ebpf::{Filter, Shared};
 use sys::net::tun::Tun;
 
-use crate::filters::flow_hash::{flow_hash, hash_packet};
+use crate::filters::flow_hash::flow_hash;
 
 /// An entry is a flow's hash, with its low bits replaced by the number of its queue. Zero is a free entry.
 const QUEUE_BITS: i32 = 8;
@@ -26,7 +24,7 @@ const BUCKETS: usize = 1 << 13;
 /// See the module documentation.
 #[derive(Debug)]
 pub(super) struct QueueTable {
-    shared: SharedWords,
+    shared: Shared<[AtomicU64; BUCKETS * BUCKET_ENTRIES]>,
     seed: u64,
 }
 
@@ -40,9 +38,12 @@ pub(super) struct Entry {
 impl QueueTable {
     /// Creates an empty table, and attaches its program to the device. `seed` is the secret of the hash.
     pub(super) fn attach(tun: &Tun, seed: u64) -> io::Result<QueueTable> {
-        let shared = SharedWords::new(BUCKETS * BUCKET_ENTRIES)?;
-        tun.set_queue_selector(&program(&shared, seed).load_filter()?)?;
-        Ok(QueueTable { shared, seed })
+        let table = QueueTable { shared: Shared::new()?, seed };
+        tun.set_queue_selector(&table.program()?).map(|()| table)
+    }
+
+    fn program(&self) -> io::Result<Filter> {
+        bpf_loader!("queue_table").set("seed", self.seed).share("table", &self.shared).load()?.filter("select_queue")
     }
 
     /// Finds a free entry for a connection.
@@ -64,43 +65,8 @@ impl QueueTable {
     }
 
     fn word(&self, entry: Entry) -> &AtomicU64 {
-        &self.shared.words()[entry.index]
+        &self.shared[entry.index]
     }
-}
-
-/// Assembles the eBPF program. In C:
-///
-/// ```c
-/// if (!is_tcp(skb) || is_fragment(skb))
-///     return 0;
-/// u64 hash = flow_hash(seed, saddr, daddr, ports) >> QUEUE_BITS;
-/// for (int i = 0; i < BUCKET_ENTRIES; i++) {
-///     u64 queue = table[hash % BUCKETS][i] ^ (hash << QUEUE_BITS);
-///     if (queue < 1 << QUEUE_BITS)
-///         return queue;
-/// }
-/// return 0;
-/// ```
-fn program(shared: &SharedWords, seed: u64) -> Assembler {
-    let mut code = Assembler::new();
-    let others = hash_packet(&mut code, seed);
-    code.apply(ShiftRight, R7, QUEUE_BITS);
-    code.apply(Set, R2, R7);
-    code.apply(And, R2, BUCKETS as i32 - 1);
-    code.apply(ShiftLeft, R2, size_of::<[u64; BUCKET_ENTRIES]>().ilog2().cast_signed());
-    code.address(R1, shared, 0);
-    code.apply(Add, R1, R2);
-    code.apply(ShiftLeft, R7, QUEUE_BITS);
-    for index in 0..BUCKET_ENTRIES as i16 {
-        code.load(R0, R1, index);
-        code.apply(Xor, R0, R7);
-        let other_flow = code.jump_if(AtLeast, R0, 1 << QUEUE_BITS);
-        code.finish_with_result();
-        code.patch_jumps([other_flow]);
-    }
-    code.patch_jumps(others);
-    code.finish(0);
-    code
 }
 
 #[cfg(test)]
@@ -161,6 +127,8 @@ mod tests {
                 assert_eq!((entries.len(), queue_of_syn(&queues, peer, job)), (BUCKET_ENTRIES, Some(0)));
                 table.set(entries[BUCKET_ENTRIES - 1], 2);
                 assert_eq!(queue_of_syn(&queues, peer, job), Some(2));
+                let sample = crate::samples::frame(peer, job, crate::samples::ACK);
+                assert_eq!(crate::samples::verdict(table.program().unwrap(), &sample), 2);
                 entries.into_iter().for_each(|entry| table.clear(entry));
                 assert_eq!(queue_of_syn(&queues, peer, job), Some(0));
             }

@@ -23,6 +23,7 @@ mod paths;
 mod programs;
 mod rules;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 
@@ -35,7 +36,7 @@ use sys::net::netlink::{self, Link, Netlink, Network, Route, TcHook};
 pub use self::namespace::{KEEPER_COMMAND, keeper_main};
 pub use self::paths::Paths;
 pub use self::programs::TRANSLATED_PORTS;
-use self::programs::{Capture, Exit, Hop, Role, host};
+use self::programs::{Capture, Hop, Role, host};
 pub use self::rules::PortForward;
 use self::rules::Rules;
 use crate::node_settings::set;
@@ -96,12 +97,21 @@ pub struct Gateway {
     peers: Option<Vec<(GatewayId, Hop)>>,
     /// What the programs were built for, with the indexes of the interfaces.
     capture: Option<(Capture, Vec<(u32, Role)>)>,
+    /// The interfaces that have got those programs. A retry leaves them alone, because each change causes another.
+    attached: BTreeSet<u32>,
 }
 
 impl Gateway {
     /// The gateway of the node with this cluster address.
     pub fn new(node: IpAddr) -> Gateway {
-        Gateway { id: GatewayId::of_node(node), device: None, rules: None, peers: None, capture: None }
+        Gateway {
+            id: GatewayId::of_node(node),
+            device: None,
+            rules: None,
+            peers: None,
+            capture: None,
+            attached: BTreeSet::new(),
+        }
     }
 
     /// The gateway's ID.
@@ -185,7 +195,14 @@ impl Gateway {
             netlink.set_up(link.index, None, None)?;
         }
         if netlink.add_clsact(link.index)? || self.device != Some(link.index) {
-            *self = Gateway { id: self.id, device: Some(link.index), rules: None, peers: None, capture: None };
+            *self = Gateway {
+                id: self.id,
+                device: Some(link.index),
+                rules: None,
+                peers: None,
+                capture: None,
+                attached: BTreeSet::new(),
+            };
         }
         Ok((link.index, record))
     }
@@ -227,7 +244,7 @@ impl Gateway {
             hops.push((GatewayId::of_node(node.peer.ip()), hop));
         }
         if self.peers.as_ref() != Some(&hops) || netlink.filters(TcHook::Egress, device)?.is_empty() {
-            let program = programs::to_gateways(self.id, &hops).load_classifier()?;
+            let program = programs::to_gateways(self.id, &hops)?;
             netlink.attach_classifier_at(TcHook::Egress, device, PRIORITY, FORWARD_NAME, &program)?;
             self.peers = Some(hops);
         }
@@ -248,25 +265,30 @@ impl Gateway {
         links.extend(netlink.find_link(tunnel::DEVICE)?.map(|link| (link, Role::Tunnel)));
         links.retain(|(_, role)| spec.captures && !(spec.through_node && *role == Role::Outside));
         let wanted = (capture, links.iter().map(|(link, role)| (link.index, *role)).collect::<Vec<_>>());
-        let (capture, is_current) = (&wanted.0, self.capture.as_ref() == Some(&wanted));
-        if !is_current || !is_attached(netlink, capture.device, FORWARD_NAME)? {
-            let exit = if spec.through_node { Exit::Node(self.id) } else { Exit::Links(&capture.own, &devices) };
-            let program = programs::from_gateway(&capture.jobs, exit).load_classifier()?;
-            netlink.attach_classifier(capture.device, PRIORITY, FORWARD_NAME, &program)?;
-        }
-        for (link, role) in &links {
-            if !is_current || !is_attached(netlink, link.index, CAPTURE_NAME)? {
-                let program = capture.program(*role, link.ethernet.is_some()).load_classifier()?;
-                netlink.attach_classifier(link.index, PRIORITY, CAPTURE_NAME, &program)?;
-            }
-        }
-        if !is_current {
+        let capture = &wanted.0;
+        if self.capture.as_ref() != Some(&wanted) {
             // A program that is left on an interface would keep taking the packets for ports that are gone.
             for link in netlink.links()?.iter().filter(|link| !links.iter().any(|(kept, _)| kept.index == link.index)) {
                 detach(netlink, link)?;
             }
+            (self.capture, self.attached) = (Some(wanted.clone()), BTreeSet::new());
         }
-        self.capture = Some(wanted);
+        if !self.attached.contains(&capture.device) || !is_attached(netlink, capture.device, FORWARD_NAME)? {
+            let program = capture.return_program(&devices, spec.through_node)?;
+            netlink.attach_classifier(capture.device, PRIORITY, FORWARD_NAME, &program)?;
+            self.attached.insert(capture.device);
+        }
+        for (link, role) in &links {
+            if !self.attached.contains(&link.index) || !is_attached(netlink, link.index, CAPTURE_NAME)? {
+                if *role == Role::Tunnel {
+                    // On a node that respects its firewall, this is the tunnel's only program.
+                    netlink.add_clsact(link.index)?;
+                }
+                let program = capture.program(*role, link.ethernet.is_some())?;
+                netlink.attach_classifier(link.index, PRIORITY, CAPTURE_NAME, &program)?;
+                self.attached.insert(link.index);
+            }
+        }
         Ok(())
     }
 }

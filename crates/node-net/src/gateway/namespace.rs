@@ -66,7 +66,7 @@ fn prepare(id: GatewayId) -> io::Result<()> {
     netlink.set_ethernet(inner, id.mac_address())?;
     netlink.set_noarp(inner)?;
     netlink.add_clsact(inner)?;
-    netlink.attach_classifier(inner, PRIORITY, "migd", &programs::accept_all().load_classifier()?)?;
+    netlink.attach_classifier(inner, PRIORITY, "migd", &programs::accept_all()?)?;
     netlink.set_up(inner, Some(MTU), None)
 }
 

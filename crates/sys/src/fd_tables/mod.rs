@@ -7,7 +7,6 @@
 //! its own, whose state it knows.
 
 mod layout;
-mod probe;
 
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
@@ -15,9 +14,9 @@ use std::{fmt, io};
 
 use crate::Pid;
 use crate::fd::epoll::{Epoll, Interest};
+use crate::kernel_memory::KernelMemory;
 use crate::socket::unix;
 use layout::Layout;
-use probe::Probe;
 
 /// A larger table or interest list is taken for a misread.
 const ENTRIES_MAX: u32 = 1 << 24;
@@ -70,7 +69,7 @@ pub struct Watch {
 
 /// See the module documentation.
 pub struct Reader {
-    probe: Probe,
+    memory: KernelMemory,
     layout: Layout,
     /// The `f_op` of sockets and of epoll instances.
     socket_operations: u64,
@@ -90,11 +89,11 @@ impl Reader {
     /// Before Linux 6.4; if the kernel lacks BTF, is locked down or has unknown structures; EPERM without CAP_BPF and
     /// CAP_PERFMON.
     pub fn new() -> io::Result<Reader> {
-        let (probe, layout) = (Probe::load()?, Layout::of_kernel()?);
-        let mut reader = Reader { probe, layout, socket_operations: 0, epoll_operations: 0 };
+        let (memory, layout) = (KernelMemory::load()?, Layout::of_kernel()?);
+        let mut reader = Reader { memory, layout, socket_operations: 0, epoll_operations: 0 };
         let (epoll, (one, other)) = (Epoll::new()?, unix::pair(true)?);
         let numbers = [one.as_raw_fd(), other.as_raw_fd(), epoll.as_fd().as_raw_fd()];
-        let operations = |number| reader.probe.word(reader.own_file(number)?, reader.layout.file_operations);
+        let operations = |number| reader.memory.word(reader.own_file(number)?, reader.layout.file_operations);
         (reader.socket_operations, reader.epoll_operations) = (operations(numbers[0])?, operations(numbers[2])?);
 
         const DATA: u64 = 0x0123_4567_89ab_cdef;
@@ -130,10 +129,10 @@ impl Reader {
     /// # Errors
     /// If it isn't an epoll instance, or a watch was added or removed meanwhile.
     pub fn watches(&self, epoll: &Descriptor) -> io::Result<Vec<Watch>> {
-        let Reader { probe, layout, .. } = self;
-        let instance = probe.word(epoll.file.0, layout.file_private)?;
+        let Reader { memory, layout, .. } = self;
+        let instance = memory.word(epoll.file.0, layout.file_private)?;
         // The file and each watch hold one reference.
-        let counted = || probe.word(instance, layout.epoll_references).map(|word| (word as u32).wrapping_sub(1));
+        let counted = || memory.word(instance, layout.epoll_references).map(|word| (word as u32).wrapping_sub(1));
         let count = counted()?;
         if !epoll.is_epoll || count > ENTRIES_MAX {
             return Err(inconsistent());
@@ -143,10 +142,10 @@ impl Reader {
         let offsets = [node, node + 8, node + 16, key, key + 8, event, event + 4];
         let mut watches = Vec::with_capacity(count as usize);
         // The nodes at one depth of the tree, each with its parent.
-        let mut level = vec![(probe.word(instance, layout.epoll_tree)?, 0)];
+        let mut level = vec![(memory.word(instance, layout.epoll_tree)?, 0)];
         level.retain(|(root, _)| *root != 0);
         while !level.is_empty() {
-            let items = probe.members(level.iter().map(|(at, _)| at.wrapping_sub(node)), offsets)?;
+            let items = memory.members(level.iter().map(|(at, _)| at.wrapping_sub(node)), offsets)?;
             for ((at, expected), item) in std::mem::take(&mut level).into_iter().zip(items) {
                 let [parent, right, left, file, number, events, data] = item;
                 if parent & !3 != expected || watches.len() == count as usize {
@@ -167,24 +166,25 @@ impl Reader {
     pub fn are_pending(&self, watches: &[Id]) -> io::Result<Vec<bool>> {
         let links = watches.iter().map(|id| id.0.wrapping_add(self.layout.item_ready));
         // An entry that is on no list points to itself.
-        Ok(self.probe.members(links.clone(), [0])?.into_iter().zip(links).map(|([next], link)| next != link).collect())
+        Ok(self.memory.members(links.clone(), [0])?.into_iter().zip(links).map(|([next], link)| next != link).collect())
     }
 
     fn select(&self, pid: Pid, is_wanted: impl Fn(RawFd) -> bool) -> io::Result<Vec<Descriptor>> {
-        let Reader { probe, layout, .. } = self;
+        let Reader { memory, layout, .. } = self;
         let offsets = [layout.table_size, layout.table_files, layout.table_open, layout.table_close_on_exec];
-        let [size, files, open, close_on_exec] = probe.members([self.table(self.task(pid)?)?], offsets)?[0];
+        let [size, files, open, close_on_exec] = memory.members([self.table(self.task(pid)?)?], offsets)?[0];
         let words = u64::from(Some(size as u32).filter(|size| *size <= ENTRIES_MAX).ok_or_else(inconsistent)? / 64);
-        let (open, close_on_exec) = (probe.array(open, words)?, probe.array(close_on_exec, words)?);
+        let (open, close_on_exec) = (memory.array(open, words)?, memory.array(close_on_exec, words)?);
         let has = |bits: &[u64], number: u64| bits[number as usize / 64] >> (number % 64) & 1 == 1;
         let numbers = Vec::from_iter((0..64 * words).filter(|at| has(&open, *at) && is_wanted(*at as RawFd)));
-        let files = probe.members(numbers.iter().map(|number| files.wrapping_add(8 * number)), [0])?;
+        let files = memory.members(numbers.iter().map(|number| files.wrapping_add(8 * number)), [0])?;
         // A call in progress reserves its fd before it has a file.
         let installed = numbers.iter().zip(files.as_flattened()).filter(|(_, file)| **file != 0);
         let offsets = [layout.file_operations, layout.file_flags, layout.file_owner, layout.file_inode];
-        let members = probe.members(installed.clone().map(|(_, file)| *file), offsets)?;
+        let members = memory.members(installed.clone().map(|(_, file)| *file), offsets)?;
         let sockets = members.iter().filter(|[operations, ..]| *operations == self.socket_operations);
-        let mut inodes = probe.members(sockets.map(|[.., inode]| *inode), [layout.inode_number])?.into_iter().flatten();
+        let mut inodes =
+            memory.members(sockets.map(|[.., inode]| *inode), [layout.inode_number])?.into_iter().flatten();
         let mut all = Vec::with_capacity(members.len());
         all.extend(installed.zip(members).map(|((&number, &file), [operations, flags, owner, _])| Descriptor {
             number: number as RawFd,
@@ -200,23 +200,23 @@ impl Reader {
 
     /// Finds a thread's `struct task_struct` through the inode of its directory in /proc.
     fn task(&self, pid: Pid) -> io::Result<u64> {
-        let Reader { probe, layout, .. } = self;
+        let Reader { memory, layout, .. } = self;
         let directory = File::open(format!("/proc/{pid}"))?;
-        let inode = probe.word(self.own_file(directory.as_raw_fd())?, layout.file_inode)?;
-        let pid = probe.word(inode.wrapping_sub(layout.proc_inode), layout.proc_pid)?;
-        let link = probe.word(pid, layout.pid_tasks)?;
+        let inode = memory.word(self.own_file(directory.as_raw_fd())?, layout.file_inode)?;
+        let pid = memory.word(inode.wrapping_sub(layout.proc_inode), layout.proc_pid)?;
+        let link = memory.word(pid, layout.pid_tasks)?;
         link.checked_sub(layout.task_pid_links).ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))
     }
 
     fn table(&self, task: u64) -> io::Result<u64> {
-        self.probe.word(self.probe.word(task, self.layout.task_files)?, self.layout.files_table)
+        self.memory.word(self.memory.word(task, self.layout.task_files)?, self.layout.files_table)
     }
 
     fn own_file(&self, number: RawFd) -> io::Result<u64> {
-        let task = self.probe.current_task()?;
+        let task = self.memory.current_task()?;
         let table = self.table(task)?;
-        let files = self.probe.word(table, self.layout.table_files)?;
-        let file = self.probe.word(files, 8 * u64::from(number.unsigned_abs()))?;
+        let files = self.memory.word(table, self.layout.table_files)?;
+        let file = self.memory.word(files, 8 * u64::from(number.unsigned_abs()))?;
         // Another thread may have made the table grow, which frees the old one.
         if self.table(task)? == table { Ok(file) } else { Err(inconsistent()) }
     }

@@ -7,22 +7,15 @@ use std::collections::HashMap;
 use std::ffi::CStr;
 use std::io;
 use std::ops::Range;
-use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::OnceLock;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
+use zerocopy::{FromBytes, IntoBytes, TryFromBytes};
+
+use crate::bpf_loader;
 use crate::btf::Btf;
-use crate::errno::check;
-use crate::net::ebpf::Register::{R0, R1, R2, R3, R6, R7, R8, R10};
-use crate::net::ebpf::tracepoint::{GET_CURRENT_PID_TGID, Tracepoint};
-use crate::net::ebpf::{Arithmetic, Assembler, BPF_MAP_CREATE, Condition, SharedWords, bpf};
-
-// linux/bpf.h
-const BPF_MAP_LOOKUP_AND_DELETE_ELEM: libc::c_int = 21;
-const BPF_MAP_TYPE_QUEUE: u32 = 22;
-const BPF_PSEUDO_MAP_FD: u8 = 1;
-const GET_SMP_PROCESSOR_ID: i32 = 8;
-const MAP_PUSH_ELEM: i32 = 87;
+use crate::net::ebpf::map::RawMap;
+use crate::net::ebpf::{Shared, Tracepoint};
 
 /// The capacity of the queue, in records.
 const CAPACITY: u32 = 1 << 16;
@@ -30,41 +23,57 @@ const PAGE_BYTES: u64 = 4096;
 /// No folio of the page cache is larger than a huge page (`MAX_PAGECACHE_ORDER`).
 const FOLIO_ORDER_MAX: u32 = 9;
 
-/// The inode number, two values that depend on the [`Probe`], and the probe's index with the CPU or thread above it.
-type Record = [u64; 4];
+/// The types of file_changes.bpf.c.
+#[derive(FromBytes, IntoBytes)]
+#[repr(C)]
+struct Record {
+    inode: u64,
+    position: u64,
+    length: u64,
+    probe: u32,
+    actor: u32,
+}
 
-/// The arguments of a tracepoint, and their meaning.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(TryFromBytes)]
+#[repr(u32)]
+#[allow(dead_code, reason = "the programs construct it")]
 enum Probe {
-    /// `(folio, address_space)`
     DirtyFolio,
-    /// `(kiocb, iov_iter, ...)`
     DirectIoBegun,
-    /// `(kiocb, error, result)`
     DirectIo,
-    /// `(inode)`
     Truncated,
-    /// `(inode, ...)`
     Created,
-    /// `(inode, offset, length, ...)`
     Zeroing,
-    /// `(inode, offset, ...)`
     Shifting,
-    /// `(inode, ...)`
     Leasing,
 }
 
-const PROBES: [(&CStr, Probe); 10] = [
-    (c"iomap_dio_rw_begin", Probe::DirectIoBegun),
-    (c"iomap_dio_complete", Probe::DirectIo),
-    (c"writeback_dirty_folio", Probe::DirtyFolio),
-    (c"ext4_truncate_exit", Probe::Truncated),
-    (c"ext4_allocate_inode", Probe::Created),
-    (c"ext4_punch_hole", Probe::Zeroing),
-    (c"ext4_zero_range", Probe::Zeroing),
-    (c"ext4_collapse_range", Probe::Shifting),
-    (c"ext4_insert_range", Probe::Shifting),
-    (c"generic_add_lease", Probe::Leasing),
+/// The constants that hold the offsets of the kernel's members.
+const MEMBERS: [&str; 10] = [
+    "address_space__host",
+    "file__f_inode",
+    "folio__index",
+    "inode__i_ino",
+    "inode__i_sb",
+    "inode__i_size",
+    "iov_iter__data_source",
+    "kiocb__ki_filp",
+    "kiocb__ki_pos",
+    "super_block__s_dev",
+];
+
+/// Each tracepoint, and its program.
+const PROBES: [(&CStr, &str); 10] = [
+    (c"iomap_dio_rw_begin", "direct_io_begun"),
+    (c"iomap_dio_complete", "direct_io"),
+    (c"writeback_dirty_folio", "dirty_folio"),
+    (c"ext4_truncate_exit", "truncated"),
+    (c"ext4_allocate_inode", "created"),
+    (c"ext4_punch_hole", "zeroing"),
+    (c"ext4_zero_range", "zeroing"),
+    (c"ext4_collapse_range", "shifting"),
+    (c"ext4_insert_range", "shifting"),
+    (c"generic_add_lease", "leasing"),
 ];
 
 /// An operation on a file. A range may exceed the bytes that change, and the file's size.
@@ -96,9 +105,9 @@ pub enum Operation {
 #[derive(Debug)]
 pub struct Tracepoints {
     programs: Vec<Tracepoint>,
-    queue: OwnedFd,
+    queue: RawMap,
     /// Counts the records that didn't fit into the queue.
-    dropped: SharedWords,
+    dropped: Shared<AtomicU64>,
     /// The inode and position of the direct read that each thread has begun. A completion has no direction.
     reads: HashMap<u32, (u64, u64)>,
 }
@@ -109,14 +118,16 @@ impl Tracepoints {
     /// # Errors
     /// If the kernel lacks BTF or a tracepoint, or is locked down; EPERM without CAP_BPF and CAP_PERFMON.
     pub fn attach(device: u64) -> io::Result<Tracepoints> {
-        let layout = Layout::of_kernel()?;
-        let queue = bpf(BPF_MAP_CREATE, &[BPF_MAP_TYPE_QUEUE, 0, size_of::<Record>() as u32, CAPACITY])?;
-        let mut tracepoints =
-            Tracepoints { programs: Vec::new(), queue, dropped: SharedWords::new(1)?, reads: HashMap::new() };
-        for (index, (name, probe)) in (0..).zip(PROBES) {
-            tracepoints.programs.push(Tracepoint::attach(name, &tracepoints.assemble(layout, device, index, probe))?);
+        let dropped = Shared::new()?;
+        // The kernel's dev_t has 20 bits for the minor number.
+        let mut loader = bpf_loader!("file_changes").set("device", libc::major(device) << 20 | libc::minor(device));
+        for (member, offset) in MEMBERS.iter().zip(offsets()?) {
+            loader = loader.set(member, *offset);
         }
-        Ok(tracepoints)
+        let object = loader.share("dropped", &dropped).load()?;
+        let programs = PROBES.iter().map(|(name, program)| Tracepoint::attach(name, object.program(program)?));
+        let programs = programs.collect::<io::Result<_>>()?;
+        Ok(Tracepoints { programs, queue: object.raw_map("records")?, dropped, reads: HashMap::new() })
     }
 
     /// Reports the operations that were traced before this call, each with its inode number.
@@ -125,19 +136,8 @@ impl Tracepoints {
     /// As bpf(2).
     pub fn drain(&mut self, mut report: impl FnMut(u64, Operation)) -> io::Result<()> {
         for _ in 0..CAPACITY {
-            let mut record = Record::default();
-            let attributes = [number(&self.queue), 0, (&raw mut record).expose_provenance() as u64];
-            // SAFETY: the kernel reads the attributes, and writes one value of the map, a `Record`, to `record`.
-            let popped = unsafe {
-                libc::syscall(
-                    libc::SYS_bpf,
-                    BPF_MAP_LOOKUP_AND_DELETE_ELEM,
-                    &raw const attributes,
-                    size_of_val(&attributes),
-                )
-            };
-            match check(popped) {
-                Ok(_) => decode(record, &mut self.reads).into_iter().for_each(|operation| report(record[0], operation)),
+            match self.queue.pop() {
+                Ok(record) => decode(&record, &mut self.reads).into_iter().for_each(|it| report(record.inode, it)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
                 Err(error) => return Err(error),
             }
@@ -152,80 +152,18 @@ impl Tracepoints {
     /// As bpf(2).
     pub fn losses(&self) -> io::Result<u64> {
         let misses = self.programs.iter().map(Tracepoint::misses).sum::<io::Result<u64>>()?;
-        Ok(self.dropped.words()[0].load(Ordering::SeqCst) + misses)
+        Ok(self.dropped.load(Ordering::SeqCst) + misses)
     }
-
-    /// Builds a program that appends a [`Record`] if the inode is on `device`. `R6` holds the arguments, `R7` the inode.
-    fn assemble(&self, layout: &Layout, device: u64, index: i32, probe: Probe) -> Assembler {
-        let mut code = Assembler::new();
-        code.load(R7, R6, (probe == Probe::DirtyFolio).into());
-        match probe {
-            Probe::DirtyFolio => code.read_kernel(R7, R7, layout.mapping_host),
-            Probe::DirectIoBegun | Probe::DirectIo => {
-                code.read_kernel(R7, R7, layout.kiocb_file);
-                code.read_kernel(R7, R7, layout.file_inode);
-            }
-            _ => {}
-        }
-        code.read_kernel(R8, R7, layout.inode_super_block);
-        code.read_kernel(R8, R8, layout.super_block_device);
-        // The kernel's dev_t has 32 bits, of which 20 are the minor number.
-        code.apply(Arithmetic::ShiftLeft, R8, 32);
-        code.set(R1, u64::from(libc::major(device) << 20 | libc::minor(device)) << 32);
-        let is_elsewhere = code.jump_if(Condition::NotEqual, R8, R1);
-
-        code.read_kernel(R8, R7, layout.inode_number);
-        code.store(R10, -4, R8);
-        match probe {
-            Probe::DirtyFolio | Probe::DirectIoBegun | Probe::DirectIo => {
-                code.load(R8, R6, 0);
-                let position = if probe == Probe::DirtyFolio { layout.folio_index } else { layout.kiocb_position };
-                code.read_kernel(R8, R8, position);
-            }
-            Probe::Truncated => code.read_kernel(R8, R7, layout.inode_size),
-            Probe::Zeroing | Probe::Shifting => code.load(R8, R6, 1),
-            Probe::Created | Probe::Leasing => code.apply(Arithmetic::Set, R8, 0),
-        }
-        code.store(R10, -3, R8);
-        if matches!(probe, Probe::DirectIo | Probe::Zeroing) {
-            code.load(R8, R6, 2);
-        } else if probe == Probe::DirectIoBegun {
-            code.load(R8, R6, 1);
-            code.read_kernel(R8, R8, layout.iterator_is_source);
-        }
-        code.store(R10, -2, R8);
-        code.call_by_id(if probe == Probe::DirtyFolio { GET_SMP_PROCESSOR_ID } else { GET_CURRENT_PID_TGID });
-        code.apply(Arithmetic::ShiftLeft, R0, 32);
-        code.apply(Arithmetic::Or, R0, index);
-        code.store(R10, -1, R0);
-
-        code.set_wide(R1, BPF_PSEUDO_MAP_FD, self.queue.as_raw_fd().cast_unsigned(), 0);
-        code.apply(Arithmetic::Set, R2, R10);
-        code.apply(Arithmetic::Add, R2, -(size_of::<Record>() as i32));
-        code.apply(Arithmetic::Set, R3, 0);
-        code.call_by_id(MAP_PUSH_ELEM);
-        let is_queued = code.jump_if(Condition::Equal, R0, 0);
-        code.address(R1, &self.dropped, 0);
-        code.apply(Arithmetic::Set, R2, 1);
-        code.add_to(R1, 0, R2);
-        code.patch_jumps([is_elsewhere, is_queued]);
-        code.finish(0);
-        code
-    }
-}
-
-fn number(fd: &OwnedFd) -> u64 {
-    fd.as_raw_fd().cast_unsigned().into()
 }
 
 /// Returns `None` for a record that means no change.
-fn decode([inode, position, length, source]: Record, reads: &mut HashMap<u32, (u64, u64)>) -> Option<Operation> {
-    let (actor, probe) = ((source >> 32) as u32, PROBES[source as u32 as usize].1);
-    Some(match probe {
+fn decode(record: &Record, reads: &mut HashMap<u32, (u64, u64)>) -> Option<Operation> {
+    let Record { inode, position, length, probe, actor } = *record;
+    Some(match Probe::try_read_from_bytes(probe.as_bytes()).ok()? {
         Probe::DirectIoBegun => {
             reads.remove(&actor);
-            // The lowest byte is `iov_iter.data_source`, which is set for a write.
-            if length.to_le_bytes()[0] == 0 && reads.len() < CAPACITY as usize {
+            // The length tells whether it is a write.
+            if length == 0 && reads.len() < CAPACITY as usize {
                 reads.insert(actor, (inode, position));
             }
             return None;
@@ -250,40 +188,14 @@ fn decode([inode, position, length, source]: Record, reads: &mut HashMap<u32, (u
     })
 }
 
-/// The offsets of the members that the programs read.
-#[derive(Debug)]
-struct Layout {
-    folio_index: i32,
-    mapping_host: i32,
-    kiocb_file: i32,
-    kiocb_position: i32,
-    iterator_is_source: i32,
-    file_inode: i32,
-    inode_number: i32,
-    inode_size: i32,
-    inode_super_block: i32,
-    super_block_device: i32,
-}
-
-impl Layout {
-    fn of_kernel() -> io::Result<&'static Layout> {
-        static LAYOUT: OnceLock<Layout> = OnceLock::new();
-        if let Some(layout) = LAYOUT.get() {
-            return Ok(layout);
-        }
-        let btf = Btf::of_kernel()?;
-        let layout = Layout {
-            folio_index: btf.offset("folio", "index")?,
-            mapping_host: btf.offset("address_space", "host")?,
-            kiocb_file: btf.offset("kiocb", "ki_filp")?,
-            kiocb_position: btf.offset("kiocb", "ki_pos")?,
-            iterator_is_source: btf.offset("iov_iter", "data_source")?,
-            file_inode: btf.offset("file", "f_inode")?,
-            inode_number: btf.offset("inode", "i_ino")?,
-            inode_size: btf.offset("inode", "i_size")?,
-            inode_super_block: btf.offset("inode", "i_sb")?,
-            super_block_device: btf.offset("super_block", "s_dev")?,
-        };
-        Ok(LAYOUT.get_or_init(|| layout))
+/// The offsets of the [`MEMBERS`].
+fn offsets() -> io::Result<&'static [u32]> {
+    static OFFSETS: OnceLock<Vec<u32>> = OnceLock::new();
+    if let Some(offsets) = OFFSETS.get() {
+        return Ok(offsets);
     }
+    let btf = Btf::of_kernel()?;
+    let offsets = MEMBERS.iter().map(|name| Ok(btf.field(&name.replace("__", "."))?.offset() as u32));
+    let offsets = offsets.collect::<io::Result<_>>()?;
+    Ok(OFFSETS.get_or_init(|| offsets))
 }

@@ -6,27 +6,19 @@
 
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU8, AtomicU32};
 
-use crate::net::ebpf::Arithmetic::{Add, And, Set};
-use crate::net::ebpf::Condition::{Equal, NotEqual};
-use crate::net::ebpf::Register::{R0, R1, R3, R4, R7, R8, R10};
-use crate::net::ebpf::{Assembler, Condition, SharedWords, SkbField};
-use crate::socket;
+use crate::net::ebpf::{Attached, Shared};
+use crate::{bpf_loader, socket};
 
-/// A power of two larger than any packet.
-const PACKET_MAX: usize = 1 << 17;
-// Indexes into the shared words.
-const LENGTH: i16 = 0;
-const SEGMENT_SIZE: i16 = 1;
-const PACKET: usize = 2;
-/// `PACKET_LOOPBACK` (linux/if_packet.h): the looped-back copy of a multicast or broadcast packet.
-const OWN_COPY: i32 = 5;
-/// Offset of the UDP header in an IPv4 packet without options.
-const UDP_OFFSET: i32 = 20;
-
-const PASS: i32 = 1;
-const DROP: i32 = 0;
+#[derive(zerocopy::FromBytes)]
+#[repr(C)]
+struct Caught {
+    len: AtomicU32,
+    segment_size: AtomicU32,
+    bytes: [AtomicU8; 1 << 17],
+}
 
 /// A captured packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,22 +33,17 @@ pub struct Intercepted {
 /// nothing was sent. The socket must not be used concurrently.
 ///
 /// # Errors
-/// As [`Assembler::attach_to_sockets`], before `send` is called; then the error of `send`.
+/// As bpf(2), or ENODEV without cgroup v2, before `send` is called; then the error of `send`.
 pub fn intercept(socket: BorrowedFd<'_>, send: impl FnOnce() -> io::Result<()>) -> io::Result<Option<Intercepted>> {
-    let shared = SharedWords::new(PACKET + PACKET_MAX / size_of::<u64>())?;
-    let attached = program(&shared, cookie(socket)?, port(socket)?).attach_to_sockets()?;
+    let caught = Shared::<Caught>::new()?;
+    let loader = bpf_loader!("intercept").set("cookie", cookie(socket)?).set("port", port(socket)?);
+    let attached = Attached::new(&loader.share("caught", &caught).load()?.program("intercept")?)?;
     send()?;
     drop(attached);
-    let words = shared.words();
-    let word = |index: i16| words[index.cast_unsigned() as usize].load(Ordering::Relaxed);
-    let length = usize::try_from(word(LENGTH)).unwrap_or(0);
-    if length == 0 {
-        return Ok(None);
-    }
-    let packet = words[PACKET..].iter().take(length.div_ceil(size_of::<u64>()));
-    let mut packet: Vec<u8> = packet.flat_map(|word| word.load(Ordering::Relaxed).to_ne_bytes()).collect();
-    packet.truncate(length);
-    Ok(Some(Intercepted { packet, segment_size: u16::try_from(word(SEGMENT_SIZE)).unwrap_or(0) }))
+    let bytes = caught.bytes.iter().take(caught.len.load(Relaxed) as usize);
+    let packet = Vec::from_iter(bytes.map(|byte| byte.load(Relaxed)));
+    let segment_size = u16::try_from(caught.segment_size.load(Relaxed)).unwrap_or(0);
+    Ok((!packet.is_empty()).then_some(Intercepted { packet, segment_size }))
 }
 
 /// SO_COOKIE
@@ -70,45 +57,6 @@ fn port(socket: BorrowedFd<'_>) -> io::Result<[u8; 2]> {
     let address = socket::local_address(socket)?;
     let port = address.get(2..4).and_then(|port| port.try_into().ok());
     port.ok_or_else(|| io::Error::from_raw_os_error(libc::EAFNOSUPPORT))
-}
-
-fn program(shared: &SharedWords, cookie: u64, port: [u8; 2]) -> Assembler {
-    let mut code = Assembler::new();
-    code.load_field(R8, SkbField::IngressIfindex);
-    let received = code.jump_if(NotEqual, R8, 0);
-
-    code.load_cookie();
-    code.set(R1, cookie);
-    let of_others = code.jump_if(NotEqual, R0, R1);
-    code.load_field(R4, SkbField::Len);
-    code.apply(And, R4, PACKET_MAX as i32 - 1);
-    let has_bytes = code.jump_if(Condition::AtLeast, R4, 1);
-    code.finish(DROP);
-    code.patch_jumps([has_bytes]);
-    code.address(R7, shared, 0);
-    code.store(R7, LENGTH, R4);
-    code.load_field(R8, SkbField::GsoSize);
-    code.store(R7, SEGMENT_SIZE, R8);
-    code.address(R3, shared, PACKET);
-    code.copy_packet(0);
-    code.finish(DROP);
-
-    code.patch_jumps([received]);
-    code.load_field(R8, SkbField::PktType);
-    let not_a_copy = code.jump_if(NotEqual, R8, OWN_COPY);
-    code.apply(Set, R3, R10);
-    code.apply(Add, R3, -8);
-    code.apply(Set, R4, 8);
-    code.copy_packet(UDP_OFFSET);
-    let too_short = code.jump_if(NotEqual, R0, 0);
-    code.load(R8, R10, -1);
-    code.apply(And, R8, 0xffff);
-    let own = code.jump_if(Equal, R8, i32::from(u16::from_ne_bytes(port)));
-    code.patch_jumps([of_others, not_a_copy, too_short]);
-    code.finish(PASS);
-    code.patch_jumps([own]);
-    code.finish(DROP);
-    code
 }
 
 #[cfg(test)]

@@ -1,31 +1,43 @@
 //! Responds to a SYN flood with the stack's cookies, ahead of the TUN queue.
 //!
-//! Once a flood is suspected, each flooded listener gets an eBPF `program` at the device's egress
+//! Once a flood is suspected, each flooded listener gets bpf/cookie_responder.bpf.c at the device's egress
 //! hook. It turns SYNs into SYN-ACKs, so real clients connect at their first attempt, and only their final ACKs reach the
 //! net thread. Packets that it leaves alone go on to the [flood filter](super::flood). Before Linux 6.6, all do.
 
-mod program;
 #[cfg(test)]
 mod tests;
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use api::NetworkRules;
+use ipnet::IpNet;
 use netstack::{CookieOffer, Instant, Stack};
-use sys::net::ebpf::{Link, SharedWords};
+use sys::bpf_loader;
+use sys::net::ebpf::{Address, Classifier, Link, Shared};
 use sys::net::netlink::Netlink;
 use sys::net::tun::Tun;
 
 use super::flood::{KnownFlows, segment};
-use program::{CLOCK_MS, Program, RESPONDS, TICK, WORDS};
 
 /// Every packet for the job passes each listener's program.
 const LISTENERS_MAX: usize = 8;
 /// How far the programs' clock may lag. A cookie's timestamp is only accurate to 64 ms anyway.
 const CLOCK_PERIOD: Duration = Duration::from_millis(30);
+
+/// Sources that are invalid, or are gateways, whose responses don't leave through the TUN device.
+const EXCLUDED: [&str; 6] = ["0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3", "::/96", "ff00::/8", "fd6d:6967:6400::/96"];
+
+/// The program's variable `stack`, which the net thread keeps current.
+#[derive(zerocopy::FromBytes)]
+#[repr(C)]
+struct StackState {
+    responds: AtomicU32,
+    tick: AtomicU32,
+    clock_ms: AtomicU32,
+}
 
 /// The programs of a job's flooded listeners.
 #[derive(Default)]
@@ -41,7 +53,7 @@ pub(crate) struct CookieResponders {
 struct Responder {
     local: SocketAddr,
     offer: CookieOffer,
-    shared: SharedWords,
+    shared: Shared<StackState>,
     _link: Link,
 }
 
@@ -75,9 +87,9 @@ impl CookieResponders {
         self.responders.retain(|responder| {
             let offer = stack.offload_cookies(now, responder.local);
             let is_current = offer == Some(responder.offer);
-            for (index, value) in [(TICK, tick), (CLOCK_MS, clock_ms), (RESPONDS, is_current.into())] {
-                responder.shared.words()[index].store(value.into(), Ordering::Release);
-            }
+            responder.shared.tick.store(tick, Ordering::Release);
+            responder.shared.clock_ms.store(clock_ms, Ordering::Release);
+            responder.shared.responds.store(is_current.into(), Ordering::Release);
             is_current || offer.is_none()
         });
         self.due = (!self.responders.is_empty()).then_some(now + CLOCK_PERIOD);
@@ -90,7 +102,7 @@ impl CookieResponders {
 
     /// Stops the responses until the next update. Unlike detaching, this takes no time.
     pub fn suspend(&mut self) {
-        self.responders.iter().for_each(|responder| responder.shared.words()[RESPONDS].store(0, Ordering::Release));
+        self.responders.iter().for_each(|responder| responder.shared.responds.store(0, Ordering::Release));
         self.due = None;
     }
 
@@ -109,11 +121,41 @@ impl Responder {
         flows: KnownFlows<'_>,
         rules: &NetworkRules,
     ) -> io::Result<Responder> {
-        let (shared, node, name) = (SharedWords::new(WORDS)?, tun.namespace()?, tun.name()?);
+        let (shared, node, name) = (Shared::new()?, tun.namespace()?, tun.name()?);
         let device = node.run(|| Ok(Netlink::open()?.link(&name)?.index))?;
-        let allowed = rules.allow.iter().filter(|rule| rule.covers(Some(local.port())));
-        let clients = (!rules.allow.is_empty()).then(|| allowed.map(|rule| rule.network).collect());
-        let program = Program { local, offer, clients, flows, shared: &shared, device }.assemble().load_classifier()?;
+        let program = load(local, offer, &shared, flows, rules, device)?;
         Ok(Responder { local, offer, shared, _link: node.run(|| program.attach_to_egress(device))? })
     }
+}
+
+fn load(
+    local: SocketAddr,
+    offer: CookieOffer,
+    shared: &Shared<StackState>,
+    flows: KnownFlows<'_>,
+    rules: &NetworkRules,
+    tun: u32,
+) -> io::Result<Classifier> {
+    let prefix = |network: IpNet| (network.network(), network.prefix_len());
+    let allowed = rules.allow.iter().filter(|rule| rule.covers(Some(local.port()))).map(|rule| prefix(rule.network));
+    let excluded = EXCLUDED.iter().map(|text| text.parse().expect("a valid prefix")).chain([local.ip().into()]);
+    flows
+        .share(bpf_loader!("cookie_responder"))
+        .share("stack", shared)
+        .set("tun", tun)
+        .set("address", Address::from(local.ip()))
+        .set("port", local.port().to_be())
+        .set("cookie_key", offer.cookie_key)
+        .set("timestamp_key", offer.timestamp_key)
+        .set("sizes", offer.sizes)
+        .set("default_mss", offer.default_mss)
+        .set("mss", offer.mss)
+        .set("window", offer.window)
+        .set("scale", offer.scale)
+        .set("ttl", offer.ttl)
+        .set("tos", offer.tos)
+        .networks("clients", &if rules.allow.is_empty() { vec![(local.ip(), 0)] } else { allowed.collect() })
+        .networks("excluded", &Vec::from_iter(excluded.map(prefix)))
+        .load()?
+        .classifier("send_cookie")
 }

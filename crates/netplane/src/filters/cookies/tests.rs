@@ -1,23 +1,20 @@
 //! The programs between a real stack and the kernel's TCP, on a TUN device in a network namespace of the test's thread.
 
 use std::io::{IoSlice, Read, Write};
-use std::net::{IpAddr, TcpStream};
+use std::net::TcpStream;
 use std::process::Command;
 
 use netstack::{Checksum, Config, Offload, Reuse, RxPacket, Secrets, SocketId, TcpOption};
-use pnet::packet::ipv4::{self, Ipv4Packet};
-use pnet::packet::tcp::{self, TcpPacket};
 use sys::namespaces::{self, Namespaces};
 use sys::net::packet::{FrameSocket, PacketSocket};
 
 use super::*;
 use crate::device;
 use crate::filters::flood::FloodFilter;
-use crate::filters::flood::tests::{own, packet, peer};
+use crate::samples::*;
 
 const NOW: Instant = Instant::from_millis(1000);
 const TIMEOUT: Duration = Duration::from_secs(20);
-const SYN: u8 = 0x02;
 
 struct Flooded {
     local: SocketAddr,
@@ -85,65 +82,21 @@ impl Flooded {
     }
 }
 
-fn tcp_offset(packet: &[u8]) -> usize {
-    if packet[0] >> 4 == 4 { 20 } else { 40 }
-}
-
-fn with_checksums(mut packet: Vec<u8>) -> Vec<u8> {
-    let ((from, to, _), at) = (segment(&packet).unwrap(), tcp_offset(&packet));
-    let header = TcpPacket::new(&packet[at..]).unwrap();
-    let sum = match (from.ip(), to.ip()) {
-        (IpAddr::V4(from), IpAddr::V4(to)) => tcp::ipv4_checksum(&header, &from, &to),
-        (IpAddr::V6(from), IpAddr::V6(to)) => tcp::ipv6_checksum(&header, &from, &to),
-        _ => unreachable!("a packet has one family"),
-    };
-    packet[at + 16..at + 18].copy_from_slice(&sum.to_be_bytes());
-    if from.is_ipv4() {
-        let sum = ipv4::checksum(&Ipv4Packet::new(&packet).unwrap());
-        packet[10..12].copy_from_slice(&sum.to_be_bytes());
-    }
-    packet
-}
-
-fn syn(from: SocketAddr, to: SocketAddr, options: &[u8]) -> Vec<u8> {
-    let (mut syn, length) = ([&packet(from, to, SYN), options].concat(), u8::try_from(options.len()).unwrap());
-    let at = tcp_offset(&syn);
-    syn[if from.is_ipv4() { 3 } else { 5 }] += length;
-    syn[at + 4..at + 8].fill(u8::MAX - length);
-    syn[at + 12] += length << 2;
-    with_checksums(syn)
-}
-
-/// A SYN-ACK's fields other than its lengths and checksums, and its options in any order.
-fn meaning(packet: &[u8]) -> impl PartialEq + std::fmt::Debug + use<> {
-    let header = TcpPacket::new(&packet[tcp_offset(packet)..]).unwrap();
-    let options = header.get_options().into_iter().map(|option| (option.number.0, option.data));
-    let options = std::collections::BTreeMap::from_iter(options.filter(|(kind, _)| *kind > 1));
-    (segment(packet), header.get_sequence(), header.get_acknowledgement(), header.get_window(), options)
-}
-
 #[test]
 fn the_response_is_the_stacks() {
-    let options: [&[u8]; 6] = [
-        // Linux, macOS and Windows.
-        &[2, 4, 5, 180, 4, 2, 8, 10, 1, 2, 3, 4, 0, 0, 0, 0, 1, 3, 3, 7],
-        &[2, 4, 5, 160, 1, 3, 3, 6, 1, 1, 8, 10, 200, 2, 3, 4, 0, 0, 0, 0, 4, 2, 0, 0],
-        &[2, 4, 5, 159, 1, 3, 3, 8, 1, 1, 4, 2],
-        // Neither SACK nor scaling, and an unknown option.
-        &[30, 4, 1, 1, 2, 4, 35, 0, 1, 1, 8, 10, 1, 2, 3, 4, 0, 0, 0, 0],
-        &[2, 4, 0, 100],
-        &[1, 1, 1, 1],
-    ];
     for (v6, ethertype) in [(false, 0x0800), (true, 0x86dd)] {
         let mut flooded = Flooded::new(v6);
         let socket = FrameSocket::open(flooded.link, ethertype, TIMEOUT).unwrap();
-        for (index, options) in (10..).zip(options) {
+        let Responder { local, offer, shared, .. } = &flooded.cookies.responders[0];
+        let program = load(*local, *offer, shared, flooded.filter.known_flows().unwrap(), &flooded.rules, 1).unwrap();
+        for (index, options) in (10..).zip(SYN_OPTIONS) {
             let (syn, mut buffer) = (syn(peer(index, v6), flooded.local, options), [0; 2048]);
             socket.send(&syn).unwrap();
             let mut received = std::iter::repeat_with(|| socket.receive(&mut buffer).unwrap().to_vec());
             let response = received.find(|packet| segment(packet).is_some()).unwrap();
             assert_eq!(with_checksums(response.clone()), response);
             assert_eq!(meaning(&response), meaning(&flooded.response_of_stack(&syn)), "{options:?}");
+            assert_eq!(sys::net::ebpf::run_on_frame(&program, &syn, 0).unwrap(), (TC_ACT_REDIRECT, response));
         }
     }
 }
@@ -170,7 +123,7 @@ fn a_client_connects_while_the_stack_does_not_run_and_stray_acks_are_dropped() {
 
 #[test]
 fn other_syns_are_left_to_the_net_thread() {
-    for (v6, allowed) in [(false, "10.1.0.16/28"), (true, "fd00::10/124")] {
+    for (v6, allowed) in [(false, "8.0.0.16/28"), (true, "fd00:0:86dd::10/124")] {
         let mut flooded = Flooded::new(v6);
         let local = flooded.local;
         let from = |index| syn(peer(index, v6), local, &[]);

@@ -3,16 +3,14 @@ use sys::net::netlink::Netlink;
 use sys::net::packet::PacketSocket;
 
 use super::*;
+use crate::samples::*;
 
 /// Rate limits so low that one packet of each kind passes during a test.
 const ONCE: Limits = Limits { new: 1 << 50, again: 1 << 50, stray: 1 << 50, burst: 0 };
-const ACK: u8 = 0x10;
-const SYN_FLAG: u8 = 0x02;
 
 impl FloodFilter {
     pub(crate) fn drop_all_strays(&self) {
-        let words = self.tracking.as_ref().expect("it is attached").shared.words();
-        words[LIMITERS + LIMITER_WORDS * STRAY].store(u64::MAX, Ordering::Relaxed);
+        self.tracking.as_ref().expect("it is attached").shared.stray.due_ns.store(u64::MAX, Ordering::Relaxed);
     }
 }
 
@@ -63,41 +61,6 @@ impl Device {
     }
 }
 
-pub(crate) fn peer(index: u32, v6: bool) -> SocketAddr {
-    let [_, _, high, low] = index.to_be_bytes();
-    let address =
-        if v6 { format!("fd00::{index:x}").parse().expect("an address") } else { IpAddr::from([10, 1, high, low]) };
-    SocketAddr::new(address, 4000)
-}
-
-pub(crate) fn own(v6: bool) -> SocketAddr {
-    let address = if v6 { "fd00::ffff:1".parse().expect("an address") } else { IpAddr::from([10, 0, 0, 1]) };
-    SocketAddr::new(address, 80)
-}
-
-pub(crate) fn packet(source: SocketAddr, destination: SocketAddr, flags: u8) -> Vec<u8> {
-    let mut packet = match (source.ip(), destination.ip()) {
-        (IpAddr::V4(source), IpAddr::V4(destination)) => {
-            let mut packet = vec![0x45, 0, 0, 40, 0, 0, 0x40, 0, 64, 6, 0, 0];
-            packet.extend(source.octets());
-            packet.extend(destination.octets());
-            packet
-        }
-        (IpAddr::V6(source), IpAddr::V6(destination)) => {
-            let mut packet = vec![0x60, 0, 0, 0, 0, 20, 6, 64];
-            packet.extend(source.octets());
-            packet.extend(destination.octets());
-            packet
-        }
-        _ => panic!("one family"),
-    };
-    packet.extend(source.port().to_be_bytes());
-    packet.extend(destination.port().to_be_bytes());
-    packet.extend([0; 8]);
-    packet.extend([0x50, flags, 0xff, 0xff, 0, 0, 0, 0]);
-    packet
-}
-
 fn no_flows() -> impl Iterator<Item = (SocketAddr, SocketAddr)> {
     std::iter::empty()
 }
@@ -128,11 +91,20 @@ fn known_flows_pass_and_unknown_ones_are_limited() {
         assert!(!flood_filter.note_sent(start, &packet(own(v6), peer(160, v6), 0x14)));
         assert!(!device.passes(&packet(peer(160, v6), own(v6), ACK)));
 
-        let new = (300..400).filter(|&index| device.passes(&packet(peer(index, v6), own(v6), SYN_FLAG)));
+        let new = (300..400).filter(|&index| device.passes(&packet(peer(index, v6), own(v6), SYN)));
         assert_eq!(new.count(), 1);
         // These SYNs are retransmitted ones, which have a limit of their own.
-        let again = (310..400).filter(|&index| device.passes(&packet(peer(index, v6), own(v6), SYN_FLAG | 0xc0)));
+        let again = (310..400).filter(|&index| device.passes(&packet(peer(index, v6), own(v6), SYN | 0xc0)));
         assert_eq!(again.count(), 1);
+    }
+}
+
+#[test]
+fn each_kind_of_segment_has_its_own_limit() {
+    for v6 in [false, true] {
+        let filter = KnownFlows { shared: &Shared::new().unwrap(), seed: 7 }.filter(ONCE).unwrap();
+        let passes = [SYN, SYN, SYN, ACK, ACK].map(|flags| verdict(&filter, &frame(peer(1, v6), own(v6), flags)) > 0);
+        assert_eq!(passes, [true, true, false, true, false]);
     }
 }
 
@@ -205,7 +177,7 @@ fn map_entries_expire() {
     let mut flood_filter = FloodFilter::new(15, now, &device.tun);
     flood_filter.limits = Limits { again: 0, ..ONCE };
     flood_filter.begin(now, &device.tun, no_flows());
-    let syn = |index| device.passes(&packet(peer(index, false), own(false), SYN_FLAG));
+    let syn = |index| device.passes(&packet(peer(index, false), own(false), SYN));
     let rotate = |flood_filter: &mut FloodFilter, now: &mut Instant| {
         *now = flood_filter.due().expect("it lasts");
         flood_filter.rotate(*now, &device.tun, no_flows());
@@ -264,7 +236,7 @@ fn handshakes_are_refunded_and_first_syns_do_not_pass_for_retransmissions() {
     let mut flood_filter = FloodFilter::new(19, now, &device.tun);
     flood_filter.limits = Limits { again: 0, ..ONCE };
     flood_filter.begin(now, &device.tun, no_flows());
-    let syn = |index| device.passes(&packet(peer(index, false), own(false), SYN_FLAG));
+    let syn = |index| device.passes(&packet(peer(index, false), own(false), SYN));
     for index in 0..100 {
         assert!(syn(index));
         flood_filter.refund();

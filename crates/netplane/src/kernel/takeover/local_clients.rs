@@ -9,24 +9,17 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use netstack::Party;
-use sys::net::ebpf::Arithmetic::{Add, And, Set, ShiftLeft};
-use sys::net::ebpf::Condition::{AnyBit, Equal, NotEqual};
-use sys::net::ebpf::Register::{R0, R1, R6, R7, R8};
-use sys::net::ebpf::{Assembler, Link, Size, SkbField, Width};
+use sys::net::ebpf::Link;
 use sys::net::packet::FrameSocket;
 use sys::socket::{self, tcp_diag};
 
 use super::owners::Owners;
-use super::selector::{LOOPBACK, PARTY_MASK, Selector, number};
+use super::selector::{LOOPBACK, Selector, number};
 use crate::bridge::sockaddr::Family;
 
 /// The mark, without the party's number.
 const MARK: i32 = 0x7570_6700;
-/// The offset of `mark` in `struct __sk_buff`.
-const SKB_MARK: i16 = 8;
-const TCX_NEXT: i32 = -1;
-const TCX_DROP: i32 = 2;
-const ETHERNET_LEN: i32 = 14;
+const ETHERNET_LEN: usize = 14;
 const FRAME_MAX: usize = 1 << 17;
 /// Room for about 8,000 SYNs. Clients retransmit those that don't fit.
 const QUEUE_BYTES: i32 = 4 << 20;
@@ -43,19 +36,10 @@ pub(crate) fn connect(address: SocketAddr, party: Party) -> io::Result<TcpStream
 
 impl LocalClients {
     pub fn attach(selector: &Selector) -> io::Result<LocalClients> {
-        let mut filter = classify(0, i32::MAX);
-        filter.finish(0);
-        let unmarked = FrameSocket::open_filtered(LOOPBACK, &filter.load_filter()?)?;
+        let unmarked = FrameSocket::open_filtered(LOOPBACK, &selector.object.filter("unmarked_syns")?)?;
         socket::set_int_option(unmarked.as_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, QUEUE_BYTES)?;
-
-        let mut code = classify(TCX_NEXT, TCX_DROP);
-        code.load_packet(Size::Half, Some(R7), ETHERNET_LEN);
-        code.apply(And, R0, 0xffff);
-        code.address(R1, &selector.clients, 0);
-        code.apply(Add, R1, R0);
-        code.store_memory(Width::Byte, R1, 0, R8);
-        code.finish(TCX_NEXT);
-        Ok(LocalClients { link: Some(code.load_classifier()?.attach_to_ingress(LOOPBACK)?), unmarked })
+        let link = selector.object.classifier("record_client")?.attach_to_ingress(LOOPBACK)?;
+        Ok(LocalClients { link: Some(link), unmarked })
     }
 
     /// Sends the waiting SYNs again.
@@ -94,7 +78,7 @@ struct Syn {
 impl Syn {
     /// Also computes the checksum, which the loopback interface leaves out.
     fn parse(frame: &[u8]) -> Option<Syn> {
-        let mut packet = frame.get(ETHERNET_LEN as usize..)?.to_vec();
+        let mut packet = frame.get(ETHERNET_LEN..)?.to_vec();
         let first = *packet.first()?;
         let (hosts, header_len) = if first >> 4 == 4 { (12..20, usize::from(first & 0xf) * 4) } else { (8..40, 40) };
         let (header, segment) = packet.split_at_mut_checked(header_len)?;
@@ -128,44 +112,4 @@ fn open(peer: SocketAddr, party: Party, kind: i32, protocol: i32) -> io::Result<
         Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(error),
         _ => Ok(socket),
     }
-}
-
-/// Begins a program that returns `unmarked` for a SYN without a party, and `other` for a packet that is no SYN. For a marked SYN it
-/// continues, with the length of the IP header in `R7` and the mark in `R8`.
-fn classify(other: i32, unmarked: i32) -> Assembler {
-    const SYN: i32 = 0x02;
-    const ACK: i32 = 0x10;
-    let (mut code, mut others) = (Assembler::new(), Vec::new());
-    code.load_field(R0, SkbField::Protocol);
-    let is_v6 = code.jump_if(Equal, R0, i32::from(0x86dd_u16.to_be()));
-    others.push(code.jump_if(NotEqual, R0, i32::from(0x0800_u16.to_be())));
-    // The fragment offset, the header's length, and the protocol.
-    code.load_packet(Size::Half, None, ETHERNET_LEN + 6);
-    others.push(code.jump_if(AnyBit, R0, 0x1fff));
-    code.load_packet(Size::Byte, None, ETHERNET_LEN);
-    code.apply(And, R0, 0xf);
-    code.apply(ShiftLeft, R0, 2);
-    code.apply(Set, R7, R0);
-    code.load_packet(Size::Byte, None, ETHERNET_LEN + 9);
-    let has_protocol = code.jump();
-    code.patch_jumps([is_v6]);
-    // A SYN to a link-local address can't be sent again without its scope.
-    code.load_packet(Size::Half, None, ETHERNET_LEN + 24);
-    others.push(code.jump_if(Equal, R0, 0xfe80));
-    code.apply(Set, R7, 40);
-    code.load_packet(Size::Byte, None, ETHERNET_LEN + 6);
-    code.patch_jumps([has_protocol]);
-    others.push(code.jump_if(NotEqual, R0, libc::IPPROTO_TCP));
-    code.load_packet(Size::Byte, Some(R7), ETHERNET_LEN + 13);
-    code.apply(And, R0, SYN | ACK);
-    others.push(code.jump_if(NotEqual, R0, SYN));
-    code.load_memory(Width::Word, R8, R6, SKB_MARK);
-    code.apply(Set, R0, R8);
-    code.apply(And, R0, !PARTY_MASK);
-    let is_marked = code.jump_if(Equal, R0, MARK);
-    code.finish(unmarked);
-    code.patch_jumps(others);
-    code.finish(other);
-    code.patch_jumps([is_marked]);
-    code
 }

@@ -1,68 +1,96 @@
-//! Maps that programs look up by key.
+//! Maps that are accessed by key.
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use super::{Assembler, BPF_MAP_CREATE, MapAttributes, Register, bpf};
-use crate::errno::check;
+use aya_obj::generated::bpf_cmd::{self, *};
+use zerocopy::{FromBytes, IntoBytes};
 
-// linux/bpf.h
-const BPF_MAP_LOOKUP_ELEM: libc::c_int = 1;
-const BPF_MAP_UPDATE_ELEM: libc::c_int = 2;
-const BPF_MAP_DELETE_ELEM: libc::c_int = 3;
-const BPF_MAP_TYPE_HASH: u32 = 1;
-const BPF_MAP_TYPE_SOCKHASH: u32 = 18;
-const BPF_F_NO_PREALLOC: u32 = 1;
-const BPF_PSEUDO_MAP_FD: u8 = 1;
-const MAP_LOOKUP_ELEM: i32 = 1;
+use super::syscall::{address, call, create, number};
 
-/// A map from keys of `N` bytes to 64-bit values.
+/// A map from keys of `N` bytes to 64-bit values. Sockets are inserted by descriptor, and leave when they close.
 #[derive(Debug)]
-pub struct Map<const N: usize>(OwnedFd);
+pub struct Map<const N: usize>(pub(crate) RawMap);
 
 impl<const N: usize> Map<N> {
-    /// Creates a hash map. Its buckets take 16 bytes per possible entry.
-    pub fn hash(max_entries: u32) -> io::Result<Self> {
-        let (kind, flags) = (BPF_MAP_TYPE_HASH, BPF_F_NO_PREALLOC);
-        bpf(BPF_MAP_CREATE, &MapAttributes { kind, key_size: N as u32, value_size: 8, max_entries, flags }).map(Map)
-    }
-
-    /// Creates a map of sockets, which are inserted by descriptor and leave it when they close. A lookup returns a reference.
-    pub fn sockets(max_entries: u32) -> io::Result<Self> {
-        let (kind, flags) = (BPF_MAP_TYPE_SOCKHASH, 0);
-        bpf(BPF_MAP_CREATE, &MapAttributes { kind, key_size: N as u32, value_size: 8, max_entries, flags }).map(Map)
-    }
-
     /// Adds or replaces an entry. Fails with E2BIG if the map is full.
-    pub fn insert(&self, key: &[u8; N], mut value: u64) -> io::Result<()> {
-        self.access(BPF_MAP_UPDATE_ELEM, key, Some(&mut value))
-    }
-
-    /// Reads an entry of a hash map. Fails with ENOENT if there is none.
-    pub(crate) fn get(&self, key: &[u8; N]) -> io::Result<u64> {
-        let mut value = 0;
-        self.access(BPF_MAP_LOOKUP_ELEM, key, Some(&mut value)).map(|()| value)
+    pub fn insert(&self, key: &[u8; N], value: u64) -> io::Result<()> {
+        self.0.insert(key, value.as_bytes())
     }
 
     /// Removes an entry. Fails with ENOENT if there is none.
     pub fn remove(&self, key: &[u8; N]) -> io::Result<()> {
-        self.access(BPF_MAP_DELETE_ELEM, key, None)
-    }
-
-    fn access(&self, command: libc::c_int, key: &[u8; N], value: Option<&mut u64>) -> io::Result<()> {
-        let value = value.map_or(0, |value| std::ptr::from_mut(value).expose_provenance());
-        let attributes = [self.0.as_raw_fd() as usize, key.as_ptr().expose_provenance(), value, 0];
-        // SAFETY: the kernel only reads the key and accesses the value, which have the map's sizes.
-        check(unsafe { libc::syscall(libc::SYS_bpf, command, &raw const attributes, size_of_val(&attributes)) })
-            .map(drop)
+        self.0.access(BPF_MAP_DELETE_ELEM, key, None)
     }
 }
 
-impl Assembler {
-    /// Looks up the key at this offset from the frame pointer. `R0` becomes the address of the value, or 0.
-    pub fn look_up<const N: usize>(&mut self, map: &Map<N>, key: i16) {
-        self.set_wide(Register::R1, BPF_PSEUDO_MAP_FD, map.0.as_raw_fd().cast_unsigned(), 0);
-        self.stack_address(Register::R2, key);
-        self.call_by_id(MAP_LOOKUP_ELEM);
+/// The fields of `union bpf_attr` that create a map.
+#[derive(Clone, Copy, Debug, Default)]
+#[repr(C)]
+pub(crate) struct Definition {
+    pub kind: u32,
+    pub key_size: u32,
+    pub value_size: u32,
+    pub max_entries: u32,
+    pub flags: u32,
+    pub unused: [u32; 7],
+    /// A descriptor of BTF, and the IDs of the key's and the value's types in it.
+    pub types: [u32; 3],
+}
+
+/// A map of any kind with one value per key. A key or value of the wrong size fails with EINVAL.
+#[derive(Debug)]
+pub(crate) struct RawMap {
+    fd: OwnedFd,
+    pub definition: Definition,
+}
+
+impl RawMap {
+    pub fn create(definition: Definition) -> io::Result<RawMap> {
+        // SAFETY: the attributes contain no address.
+        Ok(RawMap { fd: unsafe { create(BPF_MAP_CREATE, definition) }?, definition })
+    }
+
+    pub fn try_clone(&self) -> io::Result<RawMap> {
+        Ok(RawMap { fd: self.fd.try_clone()?, definition: self.definition })
+    }
+
+    pub fn insert(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        self.access(BPF_MAP_UPDATE_ELEM, key, Some(&mut value.to_vec()))
+    }
+
+    /// Fails with ENOENT if there is no such entry.
+    pub fn get<T: FromBytes + IntoBytes>(&self, key: &[u8]) -> io::Result<T> {
+        let mut value = T::new_zeroed();
+        self.access(BPF_MAP_LOOKUP_ELEM, key, Some(value.as_mut_bytes())).map(|()| value)
+    }
+
+    /// Takes the first value of a queue. Fails with ENOENT if it is empty.
+    pub fn pop<T: FromBytes + IntoBytes>(&self) -> io::Result<T> {
+        let mut value = T::new_zeroed();
+        self.access(BPF_MAP_LOOKUP_AND_DELETE_ELEM, &[], Some(value.as_mut_bytes())).map(|()| value)
+    }
+
+    /// Forbids all further changes, so that the verifier can rely on the content.
+    pub fn freeze(&self) -> io::Result<()> {
+        // SAFETY: the attributes contain no address.
+        unsafe { call(BPF_MAP_FREEZE, &mut number(self)) }.map(drop)
+    }
+
+    fn access(&self, command: bpf_cmd, key: &[u8], value: Option<&mut [u8]>) -> io::Result<()> {
+        let Definition { key_size, value_size, .. } = self.definition;
+        if key.len() != key_size as usize || value.as_ref().is_some_and(|value| value.len() != value_size as usize) {
+            return Err(io::Error::from_raw_os_error(libc::EINVAL));
+        }
+        let key = if key.is_empty() { 0 } else { address(key) };
+        let mut attributes = [number(self).into(), key, value.map_or(0, |value| address(value.as_mut_ptr())), 0];
+        // SAFETY: the kernel only reads the key and accesses the value, which have the map's sizes.
+        unsafe { call(command, &mut attributes) }.map(drop)
+    }
+}
+
+impl AsFd for RawMap {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
     }
 }

@@ -6,7 +6,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `layout` | the positions of the structures' members, from BTF |
-//! | `iterators`, `memory` | the programs that copy the structures |
+//! | `iterators` | the programs that copy the structures |
 //! | `record`, `queues` | decode a socket and its data |
 //! | `self_test` | checks the decoding and the restore with known connections |
 //! | `loopback` | delivers crafted segments, and adds connections to accept queues |
@@ -14,7 +14,6 @@
 mod iterators;
 mod layout;
 mod loopback;
-mod memory;
 mod queues;
 mod record;
 mod self_test;
@@ -24,10 +23,12 @@ use std::io;
 use self::iterators::Iterators;
 pub use self::iterators::SocketDescriptor;
 use self::layout::Layout;
-pub use self::loopback::{Handshake, Injector, Loopback, complete_handshake};
-use self::memory::Memory;
+pub use self::loopback::{Handshake, Injector, Loopback};
 pub use self::record::{Record, Role, SocketAddress, Variables};
 use crate::Pid;
+#[doc(hidden)]
+pub use crate::compat::assembler::complete_handshake;
+use crate::kernel_memory::KernelMemory;
 
 /// Checks that this kernel's TCP sockets can migrate.
 ///
@@ -42,12 +43,20 @@ pub fn check() -> io::Result<()> {
     std::thread::spawn(test).join().map_err(|_| io::Error::other("the self-test panicked"))?
 }
 
+/// The kernel function that a program with handshake.h must be [linked to](super::ebpf::Loader::link_function).
+///
+/// # Errors
+/// As [`check`].
+pub fn handshake_function() -> io::Result<u32> {
+    Ok(Layout::of_kernel()?.functions.assign_request)
+}
+
 /// Reads the TCP sockets of one network namespace. Only threads in that namespace may use it.
 #[derive(Debug)]
 pub struct Inspector {
     layout: &'static Layout,
     iterators: Iterators,
-    memory: Memory,
+    memory: KernelMemory,
     /// The address of the namespace's `struct net`.
     namespace: u64,
     /// The content of the page whose `struct page` is at `p` is at `p * 4096 / sizeof(struct page)` plus this, wrapping.
@@ -61,7 +70,7 @@ impl Inspector {
     /// As [`check`].
     pub fn new() -> io::Result<Inspector> {
         let layout = Layout::of_kernel()?;
-        let (iterators, memory) = (Iterators::load(layout)?, Memory::load()?);
+        let (iterators, memory) = (Iterators::load(layout)?, KernelMemory::load()?);
         let mut inspector = Inspector { layout, iterators, memory, namespace: 0, page_bias: 0 };
         inspector.calibrate()?;
         Ok(inspector)

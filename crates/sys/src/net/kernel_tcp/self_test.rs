@@ -102,7 +102,7 @@ impl Inspector {
     /// the table's address leaves one candidate per gigabyte of memory.
     fn find_page_bias(&self, any_page: u64) -> io::Result<Option<u64>> {
         let (at, size) = (&self.layout.paging, self.layout.sizes.page as u64);
-        let mm = self.memory.field(self.memory.last_task(), at.mm)?;
+        let mm = self.memory.field(self.memory.current_task()?, at.mm)?;
         let table = self.memory.field(mm, at.table)?;
         let step = REGION_BYTES / PAGE_BYTES * size;
         let nearest = any_page - any_page % step + table % REGION_BYTES / PAGE_BYTES * size;

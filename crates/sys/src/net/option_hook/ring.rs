@@ -1,12 +1,12 @@
 //! The consumer's side of a BPF ring buffer with records of three words (Documentation/bpf/ringbuf.rst).
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::sync::atomic::{Ordering, fence};
 
-use crate::net::ebpf::{BPF_MAP_CREATE, MappedWords, bpf};
+use crate::net::ebpf::map::RawMap;
+use crate::net::ebpf::shared::MappedWords;
 
-const BPF_MAP_TYPE_RINGBUF: u32 = 27;
 const PAGE_WORDS: usize = 512;
 const DATA_WORDS: usize = 16 * PAGE_WORDS;
 /// A record with its header.
@@ -16,15 +16,14 @@ const BUSY: u64 = 1 << 31;
 
 #[derive(Debug)]
 pub(super) struct Ring {
-    pub map: OwnedFd,
+    pub map: RawMap,
     consumer: MappedWords,
     /// A page with the producer's position, and then the data. It is read-only, which allows only relaxed loads.
     producer: MappedWords,
 }
 
 impl Ring {
-    pub fn new() -> io::Result<Ring> {
-        let map = bpf(BPF_MAP_CREATE, &[BPF_MAP_TYPE_RINGBUF, 0, 0, 8 * DATA_WORDS as u32])?;
+    pub fn new(map: RawMap) -> io::Result<Ring> {
         let consumer = MappedWords::new(map.as_fd(), 0..PAGE_WORDS, libc::PROT_READ | libc::PROT_WRITE)?;
         let producer = MappedWords::new(map.as_fd(), PAGE_WORDS..2 * PAGE_WORDS + DATA_WORDS, libc::PROT_READ)?;
         Ok(Ring { map, consumer, producer })

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 use sys::memory::pagemap;
 use sys::memory::uffd::{self, WriteTracker};
-use sys::net::ebpf::SharedWords;
+use sys::net::ebpf::Shared;
 
 /// A machine as its files and kernel features show it. Tests point it at their own files.
 #[derive(Debug, Clone)]
@@ -102,7 +102,7 @@ impl Abilities {
         KNOWN.get_or_init(|| Self {
             release: sys::process::kernel_release(),
             tracks_writes: protects() || pagemap::has_soft_dirty(),
-            bpf: SharedWords::new(1).map(drop).map_err(words),
+            bpf: Shared::<u64>::new().map(drop).map_err(words),
         })
     }
 }

@@ -7,36 +7,48 @@
 //!
 //! To the node it looks as if the pump had read and written every packet, so routes, tunnel and gateways are the same for both engines.
 
-mod programs;
-
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::SeqCst;
 
 use api::GatewayId;
 use rustc_hash::FxHashMap;
-use sys::net::ebpf::{Link, Map, SharedWords};
+use sys::bpf_loader;
+use sys::net::ebpf::{Address, Link, Map, Object, Shared};
 use sys::net::netlink::Netlink;
 use sys::net::tun::Tap;
+use zerocopy::{FromBytes, IntoBytes};
+
+use crate::resolver::RESOLVER;
 
 /// The TAP device holds the first packets of all connections until the commit.
 const QUEUE_PACKETS: u32 = 16_384;
-const EXCEPTIONS_MAX: u32 = 65_536;
-/// The remote address as IPv6, the remote port and the local port.
-const KEY_LEN: usize = 20;
+const KEY_LEN: usize = size_of::<Key>();
 
-// The shared words.
-const MODE: usize = 0;
-/// Whether the pump must see incoming SYNs, for the access rules.
-const CHECKS_SYNS: usize = 1;
-/// The index of the gateway interface. Unless it is 0, the pump sees outgoing SYNs, to choose their gateway.
-const GATEWAY_DEVICE: usize = 2;
-/// Whether the pump must see outgoing SYNs, for the services or the policy.
-const CHECKS_OUTGOING_SYNS: usize = 3;
-/// The number of exceptions of each [`Selector`].
-const COUNTS: usize = 4;
-const WORDS: usize = 9;
+/// The types of bpf/kernel_path.bpf.c.
+#[derive(IntoBytes)]
+#[repr(C)]
+struct Key {
+    remote: Address,
+    remote_port: u16,
+    local_port: u16,
+}
+
+#[derive(Debug, FromBytes)]
+#[repr(C)]
+struct Control {
+    mode: AtomicU32,
+    /// Whether the pump must see incoming SYNs, for the access rules.
+    checks_incoming_syns: AtomicU32,
+    /// Whether the pump must see outgoing SYNs, for the services or the policy.
+    checks_outgoing_syns: AtomicU32,
+    /// The index of the gateway interface. Unless it is 0, the pump sees outgoing SYNs, to choose their gateway.
+    gateway_device: AtomicU32,
+    /// The number of exceptions of each [`Selector`].
+    counts: [AtomicU32; 5],
+}
 
 /// The route of the job's TCP packets. All others always pass the pump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +76,7 @@ pub(crate) enum Selector {
 }
 
 impl Selector {
-    /// The word with the count of its kind, and its key.
+    /// The index of its kind, and its key.
     fn encode(self) -> (usize, [u8; KEY_LEN]) {
         let (kind, port, remote) = match self {
             Selector::Flow(port, remote) => (0, port, remote),
@@ -73,13 +85,8 @@ impl Selector {
             Selector::Handshake(port, remote) => (3, port, remote),
             Selector::Rewritten(port, remote) => (4, port, remote),
         };
-        let host = match remote.ip() {
-            IpAddr::V4(host) => host.to_ipv6_mapped(),
-            IpAddr::V6(host) => host,
-        };
-        let mut key = [0; KEY_LEN];
-        key.copy_from_slice(&[&host.octets()[..], &remote.port().to_be_bytes(), &port.to_be_bytes()].concat());
-        (COUNTS + kind, key)
+        let key = Key { remote: remote.ip().into(), remote_port: remote.port().to_be(), local_port: port.to_be() };
+        (kind, zerocopy::transmute!(key))
     }
 }
 
@@ -89,7 +96,7 @@ pub(crate) struct Path {
     /// A socket in the node's namespace.
     netlink: Netlink,
     veth: u32,
-    shared: SharedWords,
+    shared: Shared<Control>,
     /// The value is a gateway's MAC address, or 0 for the pump.
     map: Map<KEY_LEN>,
     exceptions: FxHashMap<Selector, Option<GatewayId>>,
@@ -106,8 +113,7 @@ impl Path {
         (addresses, hardware_address): (&[IpAddr], [u8; 6]),
         mtu: u32,
     ) -> io::Result<(Path, OwnedFd)> {
-        let (shared, map) = (SharedWords::new(WORDS)?, Map::hash(EXCEPTIONS_MAX)?);
-        let mut netlink = Netlink::open()?;
+        let (shared, mut netlink) = (Shared::new()?, Netlink::open()?);
         let names = ["v", "t"].map(|suffix| format!("{tun_name}{suffix}"));
         for stale in netlink.find_links(&names)? {
             // The devices of the TUN device's former user may still be on their way out.
@@ -118,12 +124,13 @@ impl Path {
         netlink.add_veth(&names[0], "eth0", namespace)?;
         let [tun, veth, tap] =
             [netlink.link(tun_name)?, netlink.link(&names[0])?, netlink.link(&names[1])?].map(|link| link.index);
-        let exceptions = FxHashMap::default();
+        let object = load(&shared, [tun, veth, tap], (addresses, hardware_address), mtu)?;
+        let (map, exceptions) = (object.map("exceptions")?, FxHashMap::default());
         let mut path = Path { netlink, veth, shared, map, exceptions, has_overflowed: false, links: Vec::new() };
         path.links = vec![
-            programs::outgoing(&path, addresses, tun, tap).load_classifier()?.attach_to_ingress(veth)?,
-            programs::incoming(&path, hardware_address).load_classifier()?.attach_to_egress(tun)?,
-            programs::from_pump(&path, mtu).load_classifier()?.attach_to_ingress(tap)?,
+            object.classifier("outgoing")?.attach_to_ingress(veth)?,
+            object.classifier("incoming")?.attach_to_egress(tun)?,
+            object.classifier("from_pump")?.attach_to_ingress(tap)?,
         ];
         for (name, index) in names.iter().zip([veth, tap]) {
             // This fails on a kernel without IPv6.
@@ -136,12 +143,12 @@ impl Path {
 
     pub(super) fn set_mode(&self, mode: Mode) {
         let mode = if mode == Mode::Shortcut && self.has_overflowed { Mode::Pump } else { mode };
-        self.shared.words()[MODE].store(mode as u64, SeqCst);
+        self.shared.mode.store(mode as u32, SeqCst);
     }
 
     pub(crate) fn set_checks_syns(&self, incoming: bool, outgoing: bool) {
-        self.shared.words()[CHECKS_SYNS].store(incoming.into(), SeqCst);
-        self.shared.words()[CHECKS_OUTGOING_SYNS].store(outgoing.into(), SeqCst);
+        self.shared.checks_incoming_syns.store(incoming.into(), SeqCst);
+        self.shared.checks_outgoing_syns.store(outgoing.into(), SeqCst);
     }
 
     /// Replaces all exceptions but the handshakes.
@@ -149,7 +156,7 @@ impl Path {
         let has_gateways = wanted.values().any(Option::is_some);
         let device = has_gateways.then(|| self.netlink.link(api::GATEWAY_DEVICE).ok()).flatten();
         self.has_overflowed = device.is_none() && has_gateways;
-        self.shared.words()[GATEWAY_DEVICE].store(device.map_or(0, |device| device.index.into()), SeqCst);
+        self.shared.gateway_device.store(device.map_or(0, |device| device.index), SeqCst);
         self.retain(|selector| matches!(selector, Selector::Handshake(..)) || wanted.contains_key(selector));
         wanted.into_iter().for_each(|(selector, gateway)| self.add(selector, gateway));
     }
@@ -163,9 +170,9 @@ impl Path {
         value[..6].copy_from_slice(&gateway.map(GatewayId::mac_address).unwrap_or_default());
         if self.map.insert(&key, u64::from_ne_bytes(value)).is_err() {
             self.has_overflowed = true;
-            self.shared.words()[MODE].fetch_min(Mode::Pump as u64, SeqCst);
+            self.shared.mode.fetch_min(Mode::Pump as u32, SeqCst);
         } else if self.exceptions.insert(selector, gateway).is_none() {
-            self.shared.words()[count].fetch_add(1, SeqCst);
+            self.shared.counts[count].fetch_add(1, SeqCst);
         }
     }
 
@@ -174,7 +181,7 @@ impl Path {
             let (count, key) = selector.encode();
             // A handshake and a former flow may have shared the entry.
             let _ = self.map.remove(&key);
-            self.shared.words()[count].fetch_sub(1, SeqCst);
+            self.shared.counts[count].fetch_sub(1, SeqCst);
         }
     }
 
@@ -188,5 +195,68 @@ impl Drop for Path {
     /// Closed connections would keep the namespace and its veth for minutes.
     fn drop(&mut self) {
         drop(self.netlink.delete_link(self.veth));
+    }
+}
+
+fn load(
+    shared: &Shared<Control>,
+    [tun, veth, tap]: [u32; 3],
+    (addresses, hardware_address): (&[IpAddr], [u8; 6]),
+    mtu: u32,
+) -> io::Result<Object> {
+    let own = |is_v4| addresses.iter().copied().find(|it| it.is_ipv4() == is_v4).map(Address::from).unwrap_or_default();
+    bpf_loader!("kernel_path")
+        .share("control", shared)
+        .set("tun", tun)
+        .set("veth", veth)
+        .set("tap", tap)
+        .set("mtu", mtu)
+        .set("own_v4", own(true))
+        .set("own_v6", own(false))
+        .set("own_mac", hardware_address)
+        .set("resolver", Address::from(RESOLVER))
+        .load()
+}
+
+#[cfg(test)]
+mod tests {
+    use sys::net::ebpf::run_on_frame;
+
+    use super::*;
+    use crate::samples::*;
+
+    #[test]
+    fn packets_follow_the_mode_and_the_exceptions() {
+        for v6 in [false, true] {
+            let (job, client, shared) = (own(v6), peer(1, v6), Shared::new().unwrap());
+            let object = load(&shared, [7, 8, 9], (&[job.ip()], [4; 6]), 1500).unwrap();
+            let [incoming, outgoing, from_pump] =
+                ["incoming", "outgoing", "from_pump"].map(|name| object.classifier(name).unwrap());
+            let (netlink, map, exceptions) =
+                (Netlink::open().unwrap(), object.map("exceptions").unwrap(), Default::default());
+            let mut path = Path { netlink, veth: 0, shared, map, exceptions, has_overflowed: false, links: Vec::new() };
+            let (request, response) = (packet(client, job, ACK), frame(job, client, ACK));
+            assert_eq!([verdict(&incoming, &request), verdict(&outgoing, &response)], [TC_ACT_UNSPEC, TC_ACT_SHOT]);
+            assert_eq!(verdict(&from_pump, &framed([4; 6], &request)), TC_ACT_REDIRECT);
+
+            path.set_mode(Mode::Shortcut);
+            path.set_checks_syns(true, false);
+            assert_eq!(run_on_frame(&incoming, &request, 0).unwrap(), (TC_ACT_REDIRECT, framed([4; 6], &request)));
+            assert_eq!(verdict(&incoming, &packet(client, job, SYN)), TC_ACT_UNSPEC);
+            path.add(Selector::Handshake(job.port(), client), None);
+            assert_eq!(verdict(&incoming, &request), TC_ACT_UNSPEC);
+            path.retain(|_| false);
+
+            // The narrowest selector wins.
+            for (node, selector) in
+                (1..).zip([Selector::Host(client.ip()), Selector::Port(client), Selector::Flow(job.port(), client)])
+            {
+                let gateway = GatewayId::of_node([10, 9, 9, node].into());
+                path.add(selector, Some(gateway));
+                assert_eq!(run_on_frame(&outgoing, &response, 0).unwrap().1[..6], gateway.mac_address());
+            }
+            let forged = frame(peer(2, v6), client, ACK);
+            assert_eq!(run_on_frame(&outgoing, &forged, 0).unwrap().1, forged);
+        }
     }
 }

@@ -2,6 +2,8 @@
 
 #![allow(deprecated, missing_docs, non_upper_case_globals)]
 
+pub(crate) mod assembler;
+
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;

@@ -1,0 +1,223 @@
+//! Turns a compiled object into maps and programs.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+
+use aya_obj::btf::BtfFeatures;
+use aya_obj::generated::bpf_cmd::BPF_BTF_LOAD;
+use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_SK_STORAGE;
+use aya_obj::generated::bpf_prog_type::*;
+use aya_obj::generated::{BPF_CALL, BPF_JMP, BPF_PSEUDO_KFUNC_CALL};
+use aya_obj::{EbpfSectionKind, ProgramSection};
+use zerocopy::{Immutable, IntoBytes};
+
+use super::map::{Definition, Map, RawMap};
+use super::program::{Classifier, Filter, Link, Program};
+use super::shared::Shared;
+use super::syscall::{address, create, number};
+
+/// The helper number by which a program calls the function of [`Loader::link_function`].
+const KERNEL_FUNCTION: i32 = i32::MAX;
+
+/// `struct address` of packet.h. The default equals no address.
+#[derive(Clone, Copy, Debug, Default, IntoBytes, Immutable)]
+#[repr(C)]
+pub struct Address {
+    family: i32,
+    octets: [u8; 16],
+}
+
+impl<T: Into<IpAddr>> From<T> for Address {
+    fn from(address: T) -> Address {
+        match address.into() {
+            IpAddr::V4(v4) => Address { family: libc::AF_INET, octets: (u128::from(v4.to_bits()) << 96).to_be_bytes() },
+            IpAddr::V6(v6) => Address { family: libc::AF_INET6, octets: v6.octets() },
+        }
+    }
+}
+
+/// Configures an object by the names in its source. Whatever is left out is zero or empty.
+#[derive(Debug, Default)]
+#[must_use]
+pub struct Loader<'a> {
+    elf: &'a [u8],
+    constants: HashMap<&'a str, Vec<u8>>,
+    /// By section.
+    shared: HashMap<String, &'a RawMap>,
+    entries: HashMap<&'a str, Vec<[Vec<u8>; 2]>>,
+    function: u32,
+}
+
+impl<'a> Loader<'a> {
+    /// Begins with the content of an object file.
+    pub fn new(elf: &'a [u8]) -> Self {
+        Loader { elf, ..Loader::default() }
+    }
+
+    /// Sets a `CONSTANT`.
+    pub fn set(mut self, name: &'a str, value: impl IntoBytes + Immutable) -> Self {
+        self.constants.insert(name, value.as_bytes().to_vec());
+        self
+    }
+
+    /// Supplies a `SHARED` variable.
+    pub fn share<T>(mut self, name: &str, variable: &'a Shared<T>) -> Self {
+        self.shared.insert(format!(".bss.{name}"), &variable.map);
+        self
+    }
+
+    /// Gives a map these entries, and no room for more.
+    pub fn fill(
+        mut self,
+        name: &'a str,
+        entries: impl IntoIterator<Item = (impl IntoBytes + Immutable, impl IntoBytes + Immutable)>,
+    ) -> Self {
+        let entries = entries.into_iter().map(|(key, value)| [key.as_bytes().to_vec(), value.as_bytes().to_vec()]);
+        self.entries.insert(name, entries.collect());
+        self
+    }
+
+    /// Fills a set of `NETWORKS` with addresses and their prefix lengths.
+    pub fn networks(self, name: &'a str, networks: &[(IpAddr, u8)]) -> Self {
+        #[derive(IntoBytes, Immutable)]
+        #[repr(C)]
+        struct Key(u32, Address);
+        self.fill(
+            name,
+            networks.iter().map(|&(address, bits)| (Key(u32::BITS + u32::from(bits), address.into()), true)),
+        )
+    }
+
+    /// Supplies the BTF ID of the kernel function that the programs call.
+    pub fn link_function(self, function: u32) -> Self {
+        Loader { function, ..self }
+    }
+
+    /// Creates the maps, and relocates the programs.
+    ///
+    /// # Errors
+    /// If a name or a size differs from the source's. Otherwise as bpf(2); EPERM without CAP_BPF.
+    pub fn load(mut self) -> io::Result<Object> {
+        let mut elf = aya_obj::Object::parse(self.elf).map_err(io::Error::other)?;
+        let constants = self.constants.iter().map(|(name, value)| (*name, (value.as_slice(), true)));
+        elf.patch_map_data(constants.collect()).map_err(io::Error::other)?;
+        // The kernel accepts socket storage only with its types.
+        let needs_types = elf.maps.values().any(|map| map.map_type() == BPF_MAP_TYPE_SK_STORAGE as u32);
+        let types = needs_types.then(|| load_types(&mut elf)).transpose()?;
+
+        let (declared, mut maps, mut relocations) = (std::mem::take(&mut elf.maps), HashMap::new(), Vec::new());
+        for (name, map) in &declared {
+            let created = match self.shared.remove(name) {
+                Some(shared) if shared.definition.value_size == map.value_size() => shared.try_clone()?,
+                Some(_) => return Err(mismatch(name)),
+                None => create_map(map, &self.entries.remove(name.as_str()).unwrap_or_default(), types.as_ref())?,
+            };
+            relocations.push((name.as_str(), created.as_fd().as_raw_fd(), map));
+            maps.insert(name.clone(), created);
+        }
+        if let Some(name) = self.shared.keys().map(String::as_str).chain(self.entries.into_keys()).next() {
+            return Err(mismatch(name));
+        }
+        let code = elf.functions.keys().map(|(section, _)| *section).collect();
+        elf.relocate_maps(relocations.into_iter(), &code).map_err(io::Error::other)?;
+        elf.relocate_calls(&code).map_err(io::Error::other)?;
+        let all = elf.functions.values_mut().flat_map(|function| &mut function.instructions);
+        for call in all.filter(|it| u32::from(it.code) == BPF_JMP | BPF_CALL && it.imm == KERNEL_FUNCTION) {
+            call.set_src_reg(BPF_PSEUDO_KFUNC_CALL as u8);
+            call.imm = self.function.cast_signed();
+        }
+        Ok(Object { elf, maps })
+    }
+}
+
+/// An object whose programs are ready to be loaded. A loaded program keeps its maps alive.
+#[derive(Debug)]
+pub struct Object {
+    elf: aya_obj::Object,
+    maps: HashMap<String, RawMap>,
+}
+
+impl Object {
+    /// Loads a tc program.
+    ///
+    /// # Errors
+    /// As bpf(2); EPERM without CAP_NET_ADMIN. The message includes the end of the verifier's log.
+    pub fn classifier(&self, name: &str) -> io::Result<Classifier> {
+        self.program(name).map(Classifier)
+    }
+
+    /// As [`Object::classifier`], for a socket filter.
+    pub fn filter(&self, name: &str) -> io::Result<Filter> {
+        self.program(name).map(Filter)
+    }
+
+    /// Loads an `sk_lookup` program, and attaches it to the calling thread's network namespace.
+    pub fn attach_to_socket_lookup(&self, name: &str) -> io::Result<Link> {
+        self.program(name)?.attach_to_socket_lookup()
+    }
+
+    /// Opens a map for changes.
+    pub fn map<const N: usize>(&self, name: &str) -> io::Result<Map<N>> {
+        self.raw_map(name).map(Map)
+    }
+
+    pub(crate) fn raw_map(&self, name: &str) -> io::Result<RawMap> {
+        self.maps.get(name).ok_or_else(|| mismatch(name))?.try_clone()
+    }
+
+    pub(crate) fn program(&self, name: &str) -> io::Result<Program> {
+        self.iterator(name, 0)
+    }
+
+    /// Loads the program for the iterator whose `bpf_iter_*` function has this BTF ID.
+    pub(crate) fn iterator(&self, name: &str, function: u32) -> io::Result<Program> {
+        let program = self.elf.programs.get(name).ok_or_else(|| mismatch(name))?;
+        let kind = match program.section {
+            ProgramSection::SchedClassifier => BPF_PROG_TYPE_SCHED_CLS,
+            ProgramSection::SocketFilter => BPF_PROG_TYPE_SOCKET_FILTER,
+            ProgramSection::SkLookup => BPF_PROG_TYPE_SK_LOOKUP,
+            ProgramSection::RawTracePoint => BPF_PROG_TYPE_RAW_TRACEPOINT,
+            ProgramSection::Iter { .. } => BPF_PROG_TYPE_TRACING,
+            ProgramSection::CgroupSkb { .. } => BPF_PROG_TYPE_CGROUP_SKB,
+            ProgramSection::CgroupSockopt { .. } => BPF_PROG_TYPE_CGROUP_SOCKOPT,
+            ProgramSection::CgroupDevice => BPF_PROG_TYPE_CGROUP_DEVICE,
+            _ => return Err(mismatch(name)),
+        };
+        Program::load(name, kind, function, &self.elf.functions[&program.function_key()].instructions)
+    }
+}
+
+fn create_map(map: &aya_obj::Map, entries: &[[Vec<u8>; 2]], types: Option<&OwnedFd>) -> io::Result<RawMap> {
+    let created = RawMap::create(Definition {
+        kind: map.map_type(),
+        key_size: map.key_size(),
+        value_size: map.value_size(),
+        max_entries: map.max_entries().max(entries.len() as u32),
+        flags: map.map_flags(),
+        types: match (map, types.filter(|_| map.key_size() > 0)) {
+            (aya_obj::Map::Btf(map), Some(fd)) => [number(fd), map.def.btf_key_type_id, map.def.btf_value_type_id],
+            _ => [0; 3],
+        },
+        ..Definition::default()
+    })?;
+    entries.iter().try_for_each(|[key, value]| created.insert(key, value))?;
+    if map.section_kind() == EbpfSectionKind::Rodata {
+        created.insert(0_u32.as_bytes(), map.data())?;
+        created.freeze()?;
+    }
+    Ok(created)
+}
+
+fn load_types(elf: &mut aya_obj::Object) -> io::Result<OwnedFd> {
+    let features = BtfFeatures::new(true, true, true, true, true, true, true, true);
+    let types = elf.fixup_and_sanitize_btf(&features).map_err(io::Error::other)?;
+    let types = types.ok_or_else(|| mismatch("BTF"))?.to_bytes();
+    // SAFETY: the kernel reads the stated number of bytes.
+    unsafe { create(BPF_BTF_LOAD, [address(types.as_ptr()), 0, types.len() as u64]) }
+}
+
+fn mismatch(name: &str) -> io::Error {
+    io::Error::other(format!("the eBPF object has no matching {name}"))
+}
