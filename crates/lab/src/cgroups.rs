@@ -21,9 +21,8 @@ const POLL: Duration = Duration::from_millis(10);
 
 /// The lab's top-level cgroup.
 pub(super) fn root(names: &LabNames) -> Option<PathBuf> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
-    let mount = mounts.lines().find(|line| line.contains(" - cgroup2 "))?;
-    Some(Path::new(mount.split(' ').nth(4)?).join(format!("migd-{}", names.lab())))
+    let mount = sys::namespaces::mountinfo::read("self").ok()?.into_iter().find(|mount| mount.kind == "cgroup2")?;
+    Some(mount.path().join(format!("migd-{}", names.lab())))
 }
 
 /// Creates the cgroup of a node's daemon, and returns the path of its `cgroup.procs`.

@@ -473,14 +473,8 @@ pub fn vdso_address(pid: Pid) -> Option<u64> {
 /// The path of a process's cgroup v2 directory, given the content of its `cgroup` and `mountinfo` files.
 pub fn cgroup_directory(own: &str, mounts: &str) -> Option<PathBuf> {
     let path = own.lines().find_map(|line| line.strip_prefix("0::"))?;
-    let mount = mounts.lines().find_map(|line| {
-        let (place, kind) = line.split_once(" - ")?;
-        let mut place = place.split(' ').skip(3);
-        kind.starts_with("cgroup2 ").then(|| Some((place.next()?, place.next()?)))?
-    });
-    let (root, point) = mount?;
-    let below = Path::new(path).strip_prefix(root).ok()?;
-    Some(Path::new(point).join(below))
+    let mount = crate::namespaces::mountinfo::parse(mounts.as_bytes()).into_iter().find(|it| it.kind == "cgroup2")?;
+    Some(mount.path().join(Path::new(path).strip_prefix(mount.root_path()).ok()?))
 }
 
 /// The directories with the path of a v2 cgroup in those v1 hierarchies that account for resources. They need not exist.

@@ -194,7 +194,7 @@ impl ContainerRoot {
 
 /// The mount points that lie directly in a sandbox's mount at `place`.
 pub(crate) fn mount_points(init: Pid, place: &Path) -> io::Result<Vec<PathBuf>> {
-    let table = mountinfo::parse(&fs::read(format!("/proc/{init}/mountinfo"))?);
+    let table = mountinfo::read(init)?;
     let outer = table.iter().find(|line| line.place == place.as_os_str().as_bytes()).ok_or(io::ErrorKind::NotFound)?;
     let children = table.iter().filter(|line| line.parent == outer.id && line.id != outer.id);
     Ok(children.map(|line| OsStr::from_bytes(&line.place).into()).collect())

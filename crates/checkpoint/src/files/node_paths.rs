@@ -24,9 +24,9 @@ pub(crate) struct NodePaths {
 
 impl NodePaths {
     pub fn read(init: Pid) -> io::Result<NodePaths> {
-        let job = mountinfo::parse(&std::fs::read(format!("/proc/{init}/mountinfo"))?);
+        let job = mountinfo::read(init)?;
         // Read second, so that it has every mount that has propagated into the job.
-        let node = mountinfo::parse(&std::fs::read("/proc/self/mountinfo")?);
+        let node = mountinfo::read("self")?;
         Ok(NodePaths::new(&job, &node))
     }
 

@@ -14,7 +14,7 @@ const PLACE: &str = "/sys";
 
 /// Replaces the node's sysfs, if it has one, with that of the current network namespace. The mounts below it stay.
 pub fn mount() -> io::Result<()> {
-    let table = mountinfo::parse(&fs::read("/proc/self/mountinfo")?);
+    let table = mountinfo::read("self")?;
     let is_covered = |id| table.iter().any(|line| line.parent == id && line.place == PLACE.as_bytes());
     let nodes = table.iter().find(|line| line.place == PLACE.as_bytes() && !is_covered(line.id));
     let Some(nodes) = nodes.filter(|line| line.kind == "sysfs") else { return Ok(()) };

@@ -24,7 +24,7 @@ pub(super) struct Reopened<'a, T> {
 impl<'a, T: ObjectFiles> Reopened<'a, T> {
     /// Opens the objects in `layout` for the process `stub`, which must be in its mount namespace.
     pub fn new(originals: &'a T, layout: &ProcessLayout, init: Option<Pid>, stub: Pid) -> Self {
-        let table = |pid| mountinfo::parse(&fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default());
+        let table = |pid| mountinfo::read(pid).unwrap_or_default();
         let tables = LazyCell::new(|| [init.unwrap_or(stub), stub].map(table));
         let identity = |file: BorrowedFd<'_>| fd::status(file).ok().map(|status| (status.device, status.inode));
         let reopen = |original: BorrowedFd<'_>, writable: bool| {

@@ -1,11 +1,10 @@
 //! Detects file systems that the job mounted itself, which can't be migrated.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use sys::Pid;
+use sys::namespaces::mountinfo::{self, Line};
 
 use crate::container::{CGROUPS, hub};
 use crate::obstacles::blocker::Blocker;
@@ -21,38 +20,13 @@ const HIDING_OPTION: &str = "size=4k";
 /// The mounts that a sandbox had at creation: the node's at that time, and its own.
 #[derive(Debug, Clone)]
 pub(crate) struct InitialMounts {
-    all: Arc<Mutex<Vec<Mount>>>,
+    all: Arc<Mutex<Vec<Line>>>,
     /// The mount points of the job's [`crate::Mount`]s.
     given: Arc<[PathBuf]>,
     /// Those of the containers that the job has now.
     points: Arc<Mutex<Vec<PathBuf>>>,
     /// A container's root, its cgroup and the masks in its /proc are mounted later.
     is_container: bool,
-}
-
-/// The fields of a mountinfo line that identify a mount.
-#[derive(Debug)]
-struct Mount {
-    id: String,
-    device: String,
-    root: String,
-    place: String,
-    is_hiding: bool,
-}
-
-impl Mount {
-    fn is_same(&self, other: &Mount) -> bool {
-        // The root of a bind changes when its source is renamed.
-        (&self.place, &self.device) == (&other.place, &other.device) && (self.root == other.root || self.id == other.id)
-    }
-
-    fn is_cover(&self) -> bool {
-        self.root.rsplit('/').next() == Some(COVER_DIRECTORY)
-    }
-
-    fn path(&self) -> PathBuf {
-        OsString::from_vec(unescape(self.place.as_bytes())).into()
-    }
 }
 
 impl InitialMounts {
@@ -98,31 +72,35 @@ impl InitialMounts {
     }
 
     /// As [`InitialMounts::obstacles`], with a function that reads the table of a process.
-    fn obstacles_in(&self, init: Pid, mut read: impl FnMut(&str) -> Vec<Mount>) -> Vec<Blocker> {
+    fn obstacles_in(&self, init: Pid, mut read: impl FnMut(&str) -> Vec<Line>) -> Vec<Blocker> {
         let now = read(&init.to_string());
         // Read after the job's table, so that it includes every mount that has just propagated into the job.
         let node_mounts = read("thread-self");
         let all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_known = |mount: &Mount| all.iter().chain(&node_mounts).any(|known| known.is_same(mount));
-        let is_later = |place: &str| {
-            let is_below = |directory| Path::new(place).starts_with(directory);
-            self.is_container && (["/", CGROUPS].contains(&place) || is_below("/proc") || is_below(hub::DIRECTORY))
+        let is_known = |mount: &Line| all.iter().chain(&node_mounts).any(|known| is_same(known, mount));
+        let is_later = |place: &Path| {
+            let is_below = |directory| place.starts_with(directory);
+            self.is_container
+                && (["/", CGROUPS].map(Path::new).contains(&place) || is_below("/proc") || is_below(hub::DIRECTORY))
         };
         // The node may rename or remove the directory under a cover.
-        let covers = || all.iter().filter(|mount| mount.is_cover());
+        let covers = || all.iter().filter(|mount| mount.root_path().ends_with(COVER_DIRECTORY));
         let is_cover =
-            |mount: &Mount| covers().any(|cover| (&cover.device, &cover.root) == (&mount.device, &mount.root));
-        let is_ours = |mount: &Mount| {
-            mount.is_hiding || is_cover(mount) || INIT_MOUNTS.contains(&mount.place.as_str()) || is_later(&mount.place)
+            |mount: &Line| covers().any(|cover| (&cover.device, &cover.root) == (&mount.device, &mount.root));
+        let is_ours = |mount: &Line| {
+            mount.has_option(HIDING_OPTION)
+                || is_cover(mount)
+                || INIT_MOUNTS.map(Path::new).contains(&mount.path())
+                || is_later(mount.path())
         };
         let blocker = |path: &PathBuf, cause| Blocker::new(1, format!("mount {}", path.display()), cause);
         let mut made: Vec<_> = now.iter().filter(|mount| !is_known(mount) && !is_ours(mount)).collect();
         if !made.is_empty() {
             // A mount that the node removed between the two reads has left the job too.
             let later = read(&init.to_string());
-            made.retain(|mount| later.iter().any(|remaining| remaining.is_same(mount)));
+            made.retain(|mount| later.iter().any(|remaining| is_same(remaining, mount)));
         }
-        let made = made.into_iter().map(Mount::path);
+        let made = made.into_iter().map(|mount| mount.path().to_owned());
         let made = made.map(|path| blocker(&path, Cause::MountedByJob { path: path.clone(), host_pid: init.as_raw() }));
         // An init that has exited has no mounts.
         let is_lost =
@@ -131,35 +109,13 @@ impl InitialMounts {
     }
 }
 
-fn mounts(process: &str) -> Vec<Mount> {
-    let text = std::fs::read_to_string(format!("/proc/{process}/mountinfo")).unwrap_or_default();
-    // "36 35 98:0 /root /place rw,noatime master:1 - ext4 /dev/root rw"
-    let mount = |line: &str| {
-        let words: Vec<&str> = line.split(' ').collect();
-        let [id, device, root, place] = [0, 2, 3, 4].map(|index| words.get(index).map(|word| (*word).to_owned()));
-        Some(Mount { id: id?, device: device?, root: root?, place: place?, is_hiding: line.contains(HIDING_OPTION) })
-    };
-    text.lines().filter_map(mount).collect()
+fn mounts(process: &str) -> Vec<Line> {
+    mountinfo::read(process).unwrap_or_default()
 }
 
-/// Decodes the octal escapes, such as `\040`, in a mountinfo field.
-pub(crate) fn unescape(word: &[u8]) -> Vec<u8> {
-    let mut text = Vec::with_capacity(word.len());
-    let mut at = 0;
-    while let Some(&byte) = word.get(at) {
-        let digits = word.get(at + 1..at + 4).filter(|_| byte == b'\\').and_then(|d| std::str::from_utf8(d).ok());
-        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(decoded) => {
-                text.push(decoded);
-                at += 4;
-            }
-            None => {
-                text.push(byte);
-                at += 1;
-            }
-        }
-    }
-    text
+fn is_same(one: &Line, other: &Line) -> bool {
+    // The root of a bind changes when its source is renamed.
+    (&one.place, one.device) == (&other.place, other.device) && (one.root == other.root || one.id == other.id)
 }
 
 #[cfg(test)]
@@ -168,13 +124,8 @@ mod tests {
 
     #[test]
     fn a_mount_that_the_node_removes_during_the_check_is_no_obstacle() {
-        let mount = |place: &str| Mount {
-            id: place.into(),
-            device: "0:4".into(),
-            root: "/".into(),
-            place: place.into(),
-            is_hiding: false,
-        };
+        let mount =
+            |place: &str| mountinfo::parse(format!("2 1 0:4 / {place} rw - tmpfs none rw").as_bytes()).remove(0);
         let initial =
             InitialMounts { all: Arc::default(), given: [].into(), points: Arc::default(), is_container: false };
         let mut tables = [vec![mount("/own"), mount("/run/netns/a")], vec![], vec![mount("/own")]].into_iter();

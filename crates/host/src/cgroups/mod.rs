@@ -271,12 +271,10 @@ pub fn v1_memory_group(own: &str, mounts: &str) -> Option<PathBuf> {
     let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
     let mut memberships = own.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
     let (_, path) = memberships.find(|(controllers, _)| has_memory(controllers))?;
-    mounts.lines().find_map(|line| {
-        let (place, kind) = line.split_once(" - cgroup ")?;
-        let mut place = place.split(' ').skip(3);
-        let below = Path::new(path).strip_prefix(place.next()?).ok()?;
-        has_memory(kind.rsplit(' ').next()?).then_some(Path::new(place.next()?).join(below))
-    })
+    sys::namespaces::mountinfo::parse(mounts.as_bytes())
+        .iter()
+        .filter(|mount| mount.kind == "cgroup" && mount.has_option("memory"))
+        .find_map(|mount| Some(mount.path().join(Path::new(path).strip_prefix(mount.root_path()).ok()?)))
 }
 
 /// The cgroup of a job's processes.

@@ -19,6 +19,7 @@ use anyhow::{Context, bail, ensure};
 use api::{Bind, Mount, RequestedSource};
 use nix::mount::{MntFlags, MsFlags};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use sys::namespaces::mountinfo::{self, Line};
 
 use super::own_files::{self, OWN, alias};
 use crate::paths::claim_target;
@@ -232,20 +233,16 @@ fn own_handle(directory: &Path) -> anyhow::Result<Option<String>> {
 
 /// The path in `volume` of the file or directory that the kubelet has mounted on `source`.
 fn subpath(source: &Path, volume: &Path) -> anyhow::Result<String> {
-    let table = fs::read_to_string("/proc/self/mountinfo")?;
+    let table = mountinfo::read("self")?;
     let (inner, outer) = (place_in_file_system(&table, source), place_in_file_system(&table, volume));
     let path = inner.as_ref().zip(outer).and_then(|(inner, outer)| inner.strip_prefix(outer).ok()?.to_str());
     Ok(path.with_context(|| format!("{} is no part of {}", source.display(), volume.display()))?.to_owned())
 }
 
-/// The path of a file from the root of its file system, given proc_pid_mountinfo(5).
-fn place_in_file_system(table: &str, path: &Path) -> Option<PathBuf> {
-    let unescape = |text: &str| PathBuf::from(text.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\"));
-    let mounts = table.lines().filter_map(|line| {
-        let mut fields = line.split(' ').skip(3).map(unescape);
-        let (root, point) = (fields.next()?, fields.next()?);
-        Some((point.as_os_str().len(), root.join(path.strip_prefix(&point).ok()?)))
-    });
+/// The path of a file from the root of its file system.
+fn place_in_file_system(table: &[Line], path: &Path) -> Option<PathBuf> {
+    let mounts =
+        table.iter().filter_map(|it| Some((it.place.len(), it.root_path().join(path.strip_prefix(it.path()).ok()?))));
     Some(mounts.max_by_key(|(depth, _)| *depth)?.1.components().collect())
 }
 
@@ -286,7 +283,8 @@ mod tests {
     #[test]
     fn a_subpath_is_found_in_its_file_system() {
         let table = "1 0 8:1 / / rw\n2 1 8:2 /kubelet /var/lib/kubelet rw\n3 2 8:2 /kubelet/v/my\\040data /var/lib/kubelet/s/0 rw";
-        let place = |path| place_in_file_system(table, Path::new(path)).unwrap();
+        let table = mountinfo::parse(table.replace("rw", "rw - ext4 disk rw").as_bytes());
+        let place = |path| place_in_file_system(&table, Path::new(path)).unwrap();
         assert_eq!(place("/var/lib/kubelet/s/0").strip_prefix(place("/var/lib/kubelet/v")), Ok(Path::new("my data")));
     }
 

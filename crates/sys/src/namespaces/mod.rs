@@ -4,6 +4,7 @@
 //! the namespaces that a thread can't enter.
 
 pub mod helper_process;
+pub mod mountinfo;
 pub mod mounts;
 pub mod netns;
 

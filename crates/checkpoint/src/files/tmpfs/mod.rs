@@ -118,7 +118,7 @@ pub fn devices(init: Pid) -> Vec<u64> {
 
 /// The job's mount table; empty if init has exited.
 fn mounts_of(init: Pid) -> Vec<Line> {
-    mountinfo::parse(&fs::read(format!("/proc/{init}/mountinfo")).unwrap_or_default())
+    mountinfo::read(init).unwrap_or_default()
 }
 
 fn is_given(mount: &Line) -> bool {

@@ -26,6 +26,7 @@ pub(crate) mod scan;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+pub use sys::namespaces::mountinfo::Sharing;
 use sys::namespaces::mounts::Attributes;
 
 /// A job's nested namespaces and their processes. A namespace is identified by its inode on the source; 0 is the job's
@@ -147,17 +148,6 @@ pub enum MountOrigin {
         /// The path in it.
         root: ByteBuf,
     },
-}
-
-/// The propagation of a mount, as peer group IDs on the source; 0 means none.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sharing {
-    /// Its own peer group.
-    pub shared: u32,
-    /// The peer group that it is a slave of.
-    pub master: u32,
-    /// It is unbindable.
-    pub unbindable: bool,
 }
 
 /// A file system that needs no device.

@@ -1,4 +1,4 @@
-//! Parses mount tables (`/proc/PID/mountinfo`), and plans how to derive a nested table from the job's.
+//! Finds paths in mount tables, and plans how to derive a nested table from the job's.
 //!
 //! The job inherits each node's mounts, which may differ between source and target. So a nested mount of a tree that
 //! the job also has is restored as a bind mount of the job's path, including the target's submounts, and only the
@@ -7,80 +7,9 @@
 use std::collections::{HashMap, HashSet};
 
 use serde_bytes::ByteBuf;
-use sys::namespaces::mounts::Attributes;
+pub(crate) use sys::namespaces::mountinfo::{Line, parse, read};
 
-use super::{Mount, MountOrigin, Sharing};
-use crate::obstacles::mounts::unescape;
-
-/// One line of mountinfo.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Line {
-    pub id: u32,
-    pub parent: u32,
-    pub device: (u32, u32),
-    /// The directory of the file system that forms the root of the mount.
-    pub root: Vec<u8>,
-    pub place: Vec<u8>,
-    pub attributes: Attributes,
-    pub sharing: Sharing,
-    pub kind: String,
-    pub source: Vec<u8>,
-    /// The superblock options.
-    pub options: Vec<u8>,
-}
-
-/// Parses a mount table, skipping malformed lines.
-pub(crate) fn parse(text: &[u8]) -> Vec<Line> {
-    text.split(|byte| *byte == b'\n').filter_map(line).collect()
-}
-
-/// "36 35 98:0 /root /place rw,noatime master:1 - ext4 /dev/root rw"
-fn line(text: &[u8]) -> Option<Line> {
-    let words: Vec<&[u8]> = text.split(|byte| *byte == b' ').collect();
-    let number = |word: &[u8]| std::str::from_utf8(word).ok()?.parse::<u32>().ok();
-    let end = words.iter().position(|word| *word == b"-")?;
-    let device = std::str::from_utf8(words.get(2)?).ok()?.split_once(':')?;
-    let mut sharing = Sharing::default();
-    for word in words.get(6..end)? {
-        if let Some(group) = word.strip_prefix(b"shared:") {
-            sharing.shared = number(group)?;
-        } else if let Some(group) = word.strip_prefix(b"master:") {
-            sharing.master = number(group)?;
-        } else if *word == b"unbindable" {
-            sharing.unbindable = true;
-        }
-    }
-    Some(Line {
-        id: number(words.first()?)?,
-        parent: number(words.get(1)?)?,
-        device: (device.0.parse().ok()?, device.1.parse().ok()?),
-        root: unescape(words.get(3)?),
-        place: unescape(words.get(4)?),
-        attributes: attributes(words.get(5)?),
-        sharing,
-        kind: String::from_utf8_lossy(words.get(end + 1)?).into_owned(),
-        source: unescape(words.get(end + 2)?),
-        options: unescape(words.get(end + 3)?),
-    })
-}
-
-fn attributes(options: &[u8]) -> Attributes {
-    let mut attributes = Attributes::STRICT_ATIME;
-    for option in options.split(|byte| *byte == b',') {
-        match option {
-            b"ro" => attributes |= Attributes::READ_ONLY,
-            b"nosuid" => attributes |= Attributes::NO_SUID,
-            b"nodev" => attributes |= Attributes::NO_DEVICES,
-            b"noexec" => attributes |= Attributes::NO_EXEC,
-            b"nodiratime" => attributes |= Attributes::NO_DIRECTORY_ATIME,
-            b"nosymfollow" => attributes |= Attributes::NO_SYMLINK_FOLLOW,
-            b"relatime" => attributes -= Attributes::STRICT_ATIME,
-            b"noatime" => attributes = (attributes - Attributes::STRICT_ATIME) | Attributes::NO_ATIME,
-            _ => {}
-        }
-    }
-    attributes
-}
+use super::{Mount, MountOrigin};
 
 /// The part of `path` after `directory`, which is empty or starts with a slash; `None` if `path` isn't in `directory`.
 pub(crate) fn below<'a>(path: &'a [u8], directory: &[u8]) -> Option<&'a [u8]> {
@@ -247,6 +176,9 @@ fn mounted_below<'a>(job: &'a [Line], path: &[u8], is_present: impl Fn(u32) -> b
 
 #[cfg(test)]
 mod tests {
+    use sys::namespaces::mountinfo::Sharing;
+    use sys::namespaces::mounts::Attributes;
+
     use super::*;
 
     /// A job's mount table on a node with one disk.

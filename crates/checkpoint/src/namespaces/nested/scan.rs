@@ -254,7 +254,7 @@ fn scan_other_namespaces(inside: &SandboxView, found: &mut Namespaces) {
 
 /// The mounts of the job itself.
 fn jobs_mounts(init: Pid) -> io::Result<Vec<Line>> {
-    Ok(mountinfo::parse(&std::fs::read(format!("/proc/{init}/mountinfo"))?))
+    mountinfo::read(init)
 }
 
 fn scan_mount_namespaces(

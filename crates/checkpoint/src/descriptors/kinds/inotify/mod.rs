@@ -62,7 +62,7 @@ const RESOLVE_BATCH: usize = 128;
 /// Lists a process's mounts that may contain a watched file. A bind mount sorts before the mount that contains its
 /// source, so that a file in a volume gets its path within the volume.
 fn mounts_of(process: Pid, lines: &[Line]) -> io::Result<Vec<mountinfo::Line>> {
-    let mut mounts = mountinfo::parse(&std::fs::read(format!("/proc/{process}/mountinfo"))?);
+    let mut mounts = mountinfo::read(process)?;
     mounts.retain(|mount| lines.iter().any(|line| line.device == mount.device));
     mounts.sort_by_key(|mount| std::cmp::Reverse(mount.root.len()));
     Ok(mounts)
