@@ -7,13 +7,14 @@ mod requests;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-#[deprecated(note = "renamed to `SocketPlacement`")]
-pub use crate::job::SocketPlacement as SocketPlace;
-#[deprecated(note = "renamed to `NodeRoute`")]
-pub use crate::status::NodeRoute as NodeWay;
-#[deprecated(note = "renamed to `StoreHealth`")]
-pub use crate::status::StoreHealth as DirectoryHealth;
 use crate::{ApiError, Client, ClientError, Connection, DaemonRequest, JobView, MoveSummary};
+
+#[deprecated(note = "renamed to `NodeRoute`")]
+pub use crate::jobs::status::NodeRoute as NodeWay;
+#[deprecated(note = "renamed to `StoreHealth`")]
+pub use crate::jobs::status::StoreHealth as DirectoryHealth;
+#[deprecated(note = "renamed to `SocketPlacement`")]
+pub use crate::process::job::SocketPlacement as SocketPlace;
 
 #[deprecated(note = "renamed to `StoreMigrationReport`")]
 pub type Migrated = crate::StoreMigrationReport;

@@ -1,0 +1,48 @@
+//! Backups of the cluster store.
+
+use serde::{Deserialize, Serialize};
+
+use crate::wire::base64_bytes;
+
+/// The format version of [`Backup`] that this release writes. It also reads all earlier versions.
+pub const BACKUP_FORMAT: u32 = 1;
+
+/// A backup of the cluster store and the CA key. Response to [`crate::DaemonRequest::Backup`].
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backup {
+    /// [`BACKUP_FORMAT`].
+    pub format: u32,
+    /// The migd release that created the backup.
+    pub release: String,
+    /// The cluster's ID.
+    pub cluster: String,
+    /// The creation time in milliseconds since the Unix epoch.
+    pub made_ms: u64,
+    /// Whether the latest changes may be missing, because the store had no quorum.
+    pub is_outdated: bool,
+    /// The cluster's CA key, if the node has it.
+    pub authority: Option<String>,
+    /// The store's records.
+    pub records: Vec<BackupRecord>,
+}
+
+/// A record of the cluster store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupRecord {
+    /// Its key.
+    pub key: String,
+    /// Its value.
+    #[serde(with = "base64_bytes")]
+    pub value: Vec<u8>,
+}
+
+impl std::fmt::Debug for Backup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Backup { cluster, made_ms, records, .. } = self;
+        let mut text = f.debug_struct("Backup");
+        text.field("cluster", cluster)
+            .field("made_ms", made_ms)
+            .field("records", &records.len())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,8 @@
+//! The requests to daemons and shims, their wire format, and the client.
+
+pub(crate) mod client;
+pub(crate) mod daemon;
+pub(crate) mod encoding;
+pub mod port_forward;
+pub mod request;
+pub(crate) mod shim;
