@@ -8,7 +8,7 @@ use std::hash::{BuildHasher, Hasher};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 
-use crate::tcp::Tuple;
+use crate::tuple::Tuple;
 use crate::{Instant, Secrets};
 
 /// A SipHash key.

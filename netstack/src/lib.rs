@@ -67,11 +67,13 @@ mod ip;
 mod options;
 mod packet;
 mod policy;
-pub mod portable;
+mod slab;
 mod socket;
 mod stack;
 mod tcp;
 mod time;
+mod timer_queue;
+mod tuple;
 
 pub use budget::{Charge, MemoryBudget};
 pub use config::{Config, Offload, Secrets};
@@ -94,3 +96,4 @@ pub use compat::*;
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
+pub use tcp::portable;

@@ -222,3 +222,13 @@ pub enum Shutdown {
     /// `SHUT_RDWR`
     Both,
 }
+
+/// One of the two queues of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Direction {
+    /// The data that the peer hasn't acknowledged.
+    Send,
+    /// The data that the program hasn't read.
+    Receive,
+}

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::Instant;
 use crate::ip::{self, Datagram, Fragment};
-use crate::stack::slab::Slab;
-use crate::stack::timer_queue::TimerQueue;
+use crate::slab::Slab;
+use crate::timer_queue::TimerQueue;
 
 /// How long a datagram may stay incomplete: Linux's `IP_FRAG_TIME` and `IPV6_FRAG_TIMEOUT` (RFC 8200 says 60 s).
 const LIFETIME_V4: Duration = Duration::from_secs(30);

@@ -5,10 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use super::ports::Claim;
 use super::socket::{Kind, Socket};
 use super::{Flow, Stack};
+use crate::tcp::Env;
 use crate::tcp::connection::{Connection, Parameters};
 use crate::tcp::listener::Listener;
 use crate::tcp::urgent::NoUrgent;
-use crate::tcp::{Env, Tuple};
+use crate::tuple::Tuple;
 use crate::{
     Instant, Policy, Reuse, Shutdown, SocketError, SocketId, State, Status, TcpInfo, TcpOption, TcpOptions, Urgent, ip,
 };

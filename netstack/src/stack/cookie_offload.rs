@@ -5,7 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use super::Stack;
 use super::receive::offer;
 use super::socket::{Kind, Socket};
-use crate::tcp::{Env, Tuple, cookie, default_mss, timestamp};
+use crate::tcp::{Env, cookie, default_mss, timestamp};
+use crate::tuple::Tuple;
 use crate::{Instant, TcpOptions};
 
 /// The parameters of a listener's stateless SYN-ACKs. They contain secrets of the stack.

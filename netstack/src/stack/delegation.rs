@@ -21,8 +21,8 @@ use super::socket::{Kind, Socket};
 use super::{Flow, Stack};
 use crate::icmp::{self, Message};
 use crate::ip::{Datagram, protocol};
-use crate::tcp::Tuple;
 use crate::tcp::connection::Connection;
+use crate::tuple::Tuple;
 use crate::{Instant, SocketError, SocketId, State, TcpOptions};
 
 /// The limit of the queue of diverted packets. Further ones are dropped.

@@ -3,10 +3,10 @@
 use super::socket::{Kind, Socket};
 use super::{Direction, Flow, SocketCopy, Stack, StackImage};
 use crate::fragments::Fragments;
-use crate::portable::{self, Endpoint};
 use crate::tcp::connection::{Connection, Parameters, mss_of, path_mtu};
 use crate::tcp::half_open::HalfOpen;
 use crate::tcp::listener::Listener;
+use crate::tcp::portable::{self, Endpoint};
 use crate::tcp::time_wait::{self, TimeWait};
 use crate::tcp::{Env, MSS_MIN};
 use crate::{Instant, SocketId, State, TcpOptions};

@@ -6,10 +6,11 @@
 use super::receive::Arrival;
 use super::{Flow, Stack, StackImage};
 use crate::ip::Datagram;
-use crate::portable::{Connection, parse_outgoing};
 use crate::tcp::half_open::{Disposition, HalfOpen};
+use crate::tcp::portable::{Connection, parse_outgoing};
 use crate::tcp::segment::{Flags, Segment};
-use crate::tcp::{Tuple, timestamp};
+use crate::tcp::timestamp;
+use crate::tuple::Tuple;
 use crate::{Handled, Instant, State};
 
 #[derive(Debug, Default)]

@@ -12,17 +12,16 @@ use serde::{Deserialize, Serialize};
 use super::clock::Clock;
 use super::rate_limit::Limiter;
 use super::reply::Replies;
-use super::slab::{PartialSlab, Slab};
 use super::socket::{Kind, Socket};
 use super::summary::{Summaries, Summary};
 use super::{Flow, Stack};
 use crate::fragments::{Fragments, Partial};
 use crate::hash::Keys;
-use crate::ip;
-use crate::tcp::Tuple;
+use crate::slab::{PartialSlab, Slab};
 use crate::tcp::half_open::HalfOpen;
 use crate::tcp::time_wait::TimeWait;
-use crate::{Config, Instant, State};
+use crate::tuple::Tuple;
+use crate::{Config, Instant, State, ip};
 
 /// The image format's version. Increase it when an earlier release couldn't thaw a new image correctly. Released
 /// formats stay readable, so a new field needs `#[serde(default)]`. The test `golden` thaws an image of every released

@@ -26,40 +26,40 @@ mod queues;
 mod rate_limit;
 mod receive;
 mod reply;
-pub(crate) mod slab;
 mod socket;
 mod summary;
 mod takeover;
-pub(crate) mod timer_queue;
 mod transmit;
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
-pub use self::cookie_offload::CookieOffer;
-pub use self::delegation::{DelegatedConnection, DivertedPacket};
-pub use self::image::{ImageError, StackImage};
-pub use self::precopied::{PrecopiedSockets, SocketCopy};
-pub use self::queues::{Direction, Queue, QueueCopy, QueueId};
-pub use self::socket::Party;
-
 use self::clock::Clock;
 use self::delegation::Delegation;
 use self::ports::Ports;
 use self::rate_limit::Limiter;
 use self::reply::Replies;
-use self::slab::Slab;
 use self::socket::{Kind, Socket};
-use self::timer_queue::TimerQueue;
 use self::transmit::Scratch;
 use crate::fragments::Fragments;
 use crate::hash::{Key, Keys};
+use crate::slab::Slab;
+use crate::tcp::Env;
 use crate::tcp::connection::{Connection, Verdict};
 use crate::tcp::half_open::{HalfOpen, OnTimeout};
 use crate::tcp::time_wait::TimeWait;
-use crate::tcp::{Env, Tuple};
+use crate::timer_queue::TimerQueue;
+use crate::tuple::Tuple;
 use crate::{Config, Instant, MemoryBudget, Secrets, SocketId, State, TcpOptions};
+
+pub use self::cookie_offload::CookieOffer;
+pub use self::delegation::{DelegatedConnection, DivertedPacket};
+pub use self::image::{ImageError, StackImage};
+pub use self::precopied::{PrecopiedSockets, SocketCopy};
+pub use self::queues::{Queue, QueueCopy, QueueId};
+pub use self::socket::Party;
+pub use crate::socket::Direction;
 
 /// The owner of a 4-tuple, to which its segments are delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

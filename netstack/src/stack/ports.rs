@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 
-use super::slab::Slab;
 use super::socket::{Kind, Party, Socket};
 use crate::Reuse;
 use crate::hash::Key;
+use crate::slab::Slab;
 
 /// The users of one port.
 #[derive(Clone, Debug, Default)]

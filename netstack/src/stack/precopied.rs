@@ -6,10 +6,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::slab::{Copies, Slab};
 use super::socket::{Kind, Socket};
 use super::summary::Summaries;
 use super::{ImageError, Stack, StackImage};
+use crate::slab::{Copies, Slab};
 use crate::{SocketId, TcpOptions};
 
 /// A socket's state at the time of [`Stack::precopy`]. It is as sensitive as a [`StackImage`].

@@ -10,19 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::socket::{Kind, Socket};
 use super::{ImageError, Stack, StackImage};
-use crate::tcp::Tuple;
+use crate::socket::Direction;
 use crate::tcp::ring::Ring;
+use crate::tuple::Tuple;
 use crate::{SocketId, State};
-
-/// One of the two queues of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum Direction {
-    /// The data that the peer hasn't acknowledged.
-    Send,
-    /// The data that the program hasn't read.
-    Receive,
-}
 
 /// Names a queue among those of a host's open connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

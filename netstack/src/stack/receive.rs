@@ -11,12 +11,11 @@ use crate::icmp::{self, Failure, Message, Reason};
 use crate::ip::{self, Datagram, Fragment, protocol};
 use crate::packet::{Checksum, Handled, RxPacket};
 use crate::tcp::connection::{Connection, Verdict, own_mss, receive_limit};
-use crate::tcp::cookie;
 use crate::tcp::half_open::{self, HalfOpen, Offer};
 use crate::tcp::receive::{INITIAL_LIMIT, Receiver};
 use crate::tcp::segment::{Flags, Segment};
-use crate::tcp::time_wait;
-use crate::tcp::{Agreed, Env, Tuple, default_mss};
+use crate::tcp::{Agreed, Env, cookie, default_mss, time_wait};
+use crate::tuple::Tuple;
 use crate::{Instant, SocketError, SocketId, State};
 
 /// A received packet and its metadata.

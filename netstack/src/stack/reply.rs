@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 use crate::ip;
-use crate::tcp::Tuple;
 use crate::tcp::segment::{self, Flags, Segment};
+use crate::tuple::Tuple;
 
 /// The queue's limit. Further replies are dropped, as on a congested link.
 const REPLIES_MAX: usize = 4096;

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::tcp::Tuple;
 use crate::tcp::connection::Connection;
 use crate::tcp::listener::Listener;
+use crate::tuple::Tuple;
 use crate::{Policy, SocketError, SocketId, TcpOptions};
 
 /// A socket.

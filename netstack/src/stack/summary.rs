@@ -3,9 +3,9 @@
 //! A target extracts them during pre-copy, when it also validates the connection. The thaw then needn't load the
 //! connection itself, which is many cache lines long.
 
-use super::slab::Slab;
 use super::socket::Socket;
-use crate::tcp::Tuple;
+use crate::slab::Slab;
+use crate::tuple::Tuple;
 use crate::{Instant, Reuse, SocketId, State};
 
 /// A connection's entries in the lookup tables and timer queues.

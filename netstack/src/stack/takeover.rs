@@ -11,8 +11,8 @@ use std::net::SocketAddr;
 
 use super::socket::{Kind, Party, Socket};
 use super::{Flow, Stack};
-use crate::tcp::Tuple;
 use crate::tcp::listener::{BACKLOG_MAX, Listener};
+use crate::tuple::Tuple;
 use crate::{Instant, SocketId, State};
 
 /// The progress of a takeover.

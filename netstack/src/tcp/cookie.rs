@@ -6,10 +6,11 @@
 
 use std::net::IpAddr;
 
+use super::Agreed;
 use super::receive::SCALE_MAX;
-use super::{Agreed, Tuple};
 use crate::Instant;
 use crate::hash::Keys;
+use crate::tuple::Tuple;
 
 /// The number of ticks for which a cookie is valid, including the current one.
 const TICKS_VALID: u32 = 2;

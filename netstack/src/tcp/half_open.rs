@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::cookie;
 use super::rtt::{RTO_INITIAL, RTO_MAX};
 use super::segment::{Flags, Header, Segment};
 use super::seq::wire_before;
-use super::{Agreed, MSS_MIN, TIMESTAMP_AGE_MAX, Tuple, default_mss, timestamp};
+use super::{Agreed, MSS_MIN, TIMESTAMP_AGE_MAX, cookie, default_mss, timestamp};
 use crate::Instant;
+use crate::tuple::Tuple;
 
 /// The number of SYN-ACK retransmissions before an entry is dropped (Linux: `tcp_synack_retries`).
 //= https://www.rfc-editor.org/rfc/rfc4987#section-3.4

@@ -11,6 +11,7 @@ pub(crate) mod cookie;
 pub(crate) mod half_open;
 pub(crate) mod listener;
 pub(crate) mod pacer;
+pub mod portable;
 pub(crate) mod receive;
 pub(crate) mod recovery;
 pub(crate) mod ring;
@@ -22,30 +23,11 @@ pub(crate) mod time_wait;
 pub(crate) mod timers;
 pub(crate) mod urgent;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Config, Instant, TcpOptions};
-
-/// The 4-tuple that identifies a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Tuple {
-    pub(crate) local: IpAddr,
-    pub(crate) local_port: u16,
-    pub(crate) remote: IpAddr,
-    pub(crate) remote_port: u16,
-}
-
-impl Tuple {
-    pub(crate) const fn local_address(&self) -> SocketAddr {
-        SocketAddr::new(self.local, self.local_port)
-    }
-
-    pub(crate) const fn remote_address(&self) -> SocketAddr {
-        SocketAddr::new(self.remote, self.remote_port)
-    }
-}
 
 /// The context of a call on a connection: the time, the stack's configuration and the socket's options.
 #[derive(Clone, Copy, Debug)]

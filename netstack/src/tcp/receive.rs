@@ -12,7 +12,7 @@ use super::segment::SackBlocks;
 use super::seq::Seq;
 use super::urgent::{NoUrgent, Urgent, UrgentByte};
 use crate::Instant;
-use crate::portable::Buffered;
+use crate::tcp::portable::Buffered;
 use crate::time::is_measurable;
 
 /// The maximum number of out-of-order ranges. Data that would create more is dropped, and the peer retransmits it.

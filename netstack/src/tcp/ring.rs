@@ -8,7 +8,7 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::portable::Buffered;
+use crate::tcp::portable::Buffered;
 
 /// The greatest length of an omitted ring.
 const OMITTED_MAX: usize = 1 << 30;

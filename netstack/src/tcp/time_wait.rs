@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::segment::{Flags, Header, Segment};
 use super::seq::wire_before;
-use super::{TIMESTAMP_AGE_MAX, Tuple, timestamp};
+use super::{TIMESTAMP_AGE_MAX, timestamp};
 use crate::Instant;
+use crate::tuple::Tuple;
 
 /// Twice the maximum segment lifetime, as Linux has it (`TCP_TIMEWAIT_LEN`).
 //= https://www.rfc-editor.org/rfc/rfc9293#section-3.6.1

@@ -33,11 +33,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::input::Verdict;
-pub(crate) use self::inspect::AfterThaw;
-pub(crate) use self::open::{Parameters, mss_of, own_mss, path_mtu, receive_limit};
-pub(crate) use self::output::Emission;
 use self::parts::{Acknowledging, Ecn, ProbeKind, Probing, SegmentSize, SendWindow, Statistics, Timestamps, Usage};
+use super::Agreed;
 use super::congestion::Controller;
 use super::pacer::Pacer;
 use super::receive::Receiver;
@@ -46,8 +43,13 @@ use super::rtt::RttEstimator;
 use super::send::Sender;
 use super::seq::Seq;
 use super::timers::Timers;
-use super::{Agreed, Tuple};
+use crate::tuple::Tuple;
 use crate::{Charge, Instant, SocketError, State};
+
+pub(crate) use self::input::Verdict;
+pub(crate) use self::inspect::AfterThaw;
+pub(crate) use self::open::{Parameters, mss_of, own_mss, path_mtu, receive_limit};
+pub(crate) use self::output::Emission;
 
 /// Empty buffers up to this size are freed at once, larger ones when the connection has been idle for a while.
 const KEEP_SMALL: usize = 16 << 10;

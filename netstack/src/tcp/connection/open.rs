@@ -3,7 +3,7 @@
 use super::super::half_open::HalfOpen;
 use super::super::seq::Seq;
 use super::super::timers::Timer;
-use super::super::{Agreed, Env, MSS_MIN, Tuple, default_mss};
+use super::super::{Agreed, Env, MSS_MIN, default_mss};
 use super::parts::{Acknowledging, Ecn, Probing, SegmentSize, SendWindow, Statistics, Timestamps, Usage};
 use super::{Connection, QUICK_ACKS};
 use crate::tcp::congestion::Controller;
@@ -12,6 +12,7 @@ use crate::tcp::recovery::Recovery;
 use crate::tcp::rtt::RttEstimator;
 use crate::tcp::send::Sender;
 use crate::tcp::timers::Timers;
+use crate::tuple::Tuple;
 use crate::{State, ip};
 
 /// The parameters that the stack chooses for a new connection.

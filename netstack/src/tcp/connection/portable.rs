@@ -1,7 +1,7 @@
 //! Converts a connection to and from its [portable] form.
 
 use super::{Connection, Parameters};
-use crate::portable::{self, Buffered};
+use crate::tcp::portable::{self, Buffered};
 use crate::tcp::ring::Ring;
 use crate::tcp::seq::Seq;
 use crate::tcp::{Env, MSS_MIN, timestamp};

@@ -7,7 +7,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::tcp::segment::{Flags, Header, Segment};
-use crate::tcp::{Agreed, Tuple, default_mss};
+use crate::tcp::{Agreed, default_mss};
+use crate::tuple::Tuple;
 use crate::{SocketError, State, ip};
 
 /// The role of a socket.
