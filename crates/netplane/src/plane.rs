@@ -6,6 +6,8 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use api::sockets::SocketDescription;
+use api::{GatewayView, JobNetwork, NetThreadStatus, NetworkRules};
 use crossbeam::channel::{Receiver, Sender, bounded, unbounded};
 use identity::LinkEnd;
 use netstack::MemoryBudget;
@@ -22,13 +24,12 @@ use crate::home::{HomeConnection, PeerNode, SharedHomeState};
 use crate::image::NetImage;
 use crate::image::preview::NetPreview;
 use crate::kernel::KernelTcp;
+use crate::observations::Observations;
 use crate::port_forward::{self, ForwardError};
 use crate::pump::commands::{Command, Mailbox};
 use crate::pump::{Pump, Start};
 use crate::resolver::DnsQuery;
 use crate::workers::ThreadSetting;
-use api::sockets::SocketDescription;
-use api::{GatewayView, JobNetwork, NetThreadStatus, NetworkRules};
 
 /// A running net plane. Dropping it stops the thread and discards every connection without notifying the peers.
 #[derive(Debug)]
@@ -104,20 +105,6 @@ impl<T> PendingFreeze<T> {
     pub fn finish(self) -> Result<T, NetError> {
         self.image.recv().map_err(|_| NetError::Stopped)?
     }
-}
-
-/// Facts about a job that only its trapped calls reveal.
-#[derive(Debug, Default)]
-#[non_exhaustive]
-pub struct Observations {
-    /// See [`NetPlane::descriptor_keys`].
-    pub keys: DescriptorKeys,
-    /// The number of landlock_restrict_self(2) calls.
-    pub landlock_calls: u64,
-    /// The number of madvise(2) calls with `MADV_WIPEONFORK` or `MADV_DONTFORK`.
-    pub fork_advice_calls: u64,
-    /// The options that the job has used on this node, and that a migration can't keep.
-    pub lost_options: Vec<crate::LostOption>,
 }
 
 impl NetPlane {

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel as queue};
 
-use nix::sys::eventfd::{EfdFlags, EventFd};
-use tokio::sync::{mpsc, oneshot};
-
-use crate::exec::command::Client;
 use api::{
     ApiError, FilePlan, LinkQuality, MigrationEvent, MigrationLimits, NodeAddress, Prediction, ShimRequest,
     SocketPlacement, Survey,
 };
 use identity::LinkEnd;
 use netplane::{NetError, PacketStream, PeerNode};
+use nix::sys::eventfd::{EfdFlags, EventFd};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::stdio::exec::Client;
 
 /// The parameters of an outgoing migration.
 #[derive(Debug)]

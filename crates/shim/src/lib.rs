@@ -34,7 +34,6 @@ mod daemon;
 mod ends;
 mod exec;
 mod health;
-mod home;
 mod job;
 mod lease;
 mod migration;
@@ -47,6 +46,7 @@ mod serve;
 mod services;
 mod socket_memory;
 mod stdio;
+mod suspension;
 mod upgrade;
 
 use std::net::{Shutdown, TcpStream};
@@ -56,24 +56,23 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use anyhow::Context;
-use checkpoint::Obstacle;
-use tokio::sync::watch;
-use tracing::level_filters::LevelFilter;
-
 use api::{ApiError, ErrorKind, HomeView, JobFile, Limits, ShimEvent, ShimState};
+use checkpoint::Obstacle;
 use host::cgroups::{self, JobCgroup, ServiceCgroup};
 use host::paths::JobPaths;
 use netplane::RelayStats;
 use node_net::node_settings::Firewall;
+use tokio::sync::watch;
+use tracing::level_filters::LevelFilter;
 
-pub use migration::file as job_file;
-
+use crate::migration::home::{self, Left};
 use channels::Channels;
 use commands::Commands;
-use home::Left;
 use job::Leftovers;
 use peers::Peers;
 use stdio::Stdio;
+
+pub use migration::file as job_file;
 
 /// Arguments of `migd shim`.
 #[derive(Debug, clap::Args)]

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use checkpoint::{Event, ExitStatus};
 
 use super::commands::{Command, Commands};
-use super::home::Left;
 use super::job::{Job, wait_for};
 use super::migration::{self, Outcome};
 use super::queries;
 use super::upgrade::machine::Upgrade;
-use super::upgrade::notify::Notifications;
+use crate::job::notify::Notifications;
+use crate::migration::home::Left;
 
 /// The longest stop timeout that applies when the machine shuts down.
 const SHUTDOWN_TIMEOUT_MAX: Duration = Duration::from_secs(40);

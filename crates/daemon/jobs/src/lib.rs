@@ -73,6 +73,7 @@ pub mod resolve;
 mod retention;
 mod revert;
 pub mod rollback;
+pub mod selectors;
 pub mod signals;
 mod silent_owner;
 pub mod standby;

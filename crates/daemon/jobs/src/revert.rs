@@ -50,7 +50,7 @@ pub async fn switch(node: &Arc<JobContext>, job: &LocalJob, name: Option<String>
     let volumes = Vec::from_iter(copies.iter().map(|copy| copy.volume.clone()));
     let switched = async {
         if target == node.name {
-            return superseded::revert(&node.storage, copies).await;
+            return daemon_storage::revert::revert(&node.storage, copies).await;
         }
         Ok(node.peers.request_without_timeout(holder.peer, request::Revert(copies)).await?)
     };
@@ -75,7 +75,7 @@ async fn find(node: &Arc<JobContext>, job: &LocalJob) -> Result<Vec<Candidate>, 
     for member in node.members.all().into_iter().filter(|it| it.is_alive() || it.record.name == node.name) {
         let holder = member.record;
         let copies = if holder.name == node.name {
-            superseded::find(&node.storage, volumes.clone()).await?
+            daemon_storage::revert::find(&node.storage, volumes.clone()).await?
         } else if node.peers.supports(holder.peer, Feature::Lineage).await? {
             node.peers.request(holder.peer, request::FindKept(volumes.clone())).await?
         } else {

@@ -170,7 +170,7 @@ async fn handle(
         DaemonRequest::Lifecycle { job, request } => {
             reply::<request::Lifecycle>(
                 &mut connection,
-                daemon_jobs::containers::select::handle(&node.lifecycle, &job, request).await,
+                daemon_jobs::selectors::handle(&node.lifecycle, &job, request).await,
             )
             .await
         }
@@ -234,17 +234,13 @@ async fn handle(
         DaemonRequest::Kill { job, signal } => {
             let result = async {
                 let (_, id) = locate::find_part(node, &job).await?;
-                daemon_jobs::containers::select::require(&node.lifecycle, &id).await?;
+                daemon_jobs::selectors::require(&node.lifecycle, &id).await?;
                 signals::kill(node, &id, signal).await
             };
             reply::<request::Kill>(&mut connection, result.await).await
         }
         DaemonRequest::Remove { job } => {
-            reply::<request::Remove>(
-                &mut connection,
-                daemon_jobs::containers::select::remove(&node.lifecycle, &job).await,
-            )
-            .await
+            reply::<request::Remove>(&mut connection, daemon_jobs::selectors::remove(&node.lifecycle, &job).await).await
         }
         DaemonRequest::Attach { job, from_offset, input } => {
             let begin = async {
@@ -467,7 +463,7 @@ async fn stream_job(
     let begin = match begin {
         Ok((found, request)) => {
             let described = async {
-                daemon_jobs::containers::select::require(&node.lifecycle, &request.id).await?;
+                daemon_jobs::selectors::require(&node.lifecycle, &request.id).await?;
                 describe(node, &found).await
             };
             described.await.map(|view| {

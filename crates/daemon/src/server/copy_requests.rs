@@ -31,7 +31,9 @@ pub async fn serve(node: &Arc<StorageContext>, stream: &mut PeerStream, request:
             stream.reply::<ResizeVolume>(resize::here(node, &id, size_bytes).await).await
         }
         CopyRequest::RankCopy(volume) => stream.reply::<RankCopy>(registration::rank(node, volume).await).await,
-        CopyRequest::FindKept(volumes) => stream.reply::<FindKept>(superseded::find(node, volumes).await).await,
-        CopyRequest::Revert(copies) => stream.reply::<Revert>(superseded::revert(node, copies).await).await,
+        CopyRequest::FindKept(volumes) => {
+            stream.reply::<FindKept>(daemon_storage::revert::find(node, volumes).await).await
+        }
+        CopyRequest::Revert(copies) => stream.reply::<Revert>(daemon_storage::revert::revert(node, copies).await).await,
     }
 }

@@ -193,7 +193,7 @@ async fn delete(
     if deletion == Deletion::Removed || !volume.is_current_on(&node.name) {
         own_copy::refuse_if_mounted(node, &volume)?;
     }
-    if deletion == Deletion::Removed && crate::archives::replaced::keep(node, &volume.id, options.is_dry_run).await? {
+    if deletion == Deletion::Removed && crate::replaced::keep(node, &volume.id, options.is_dry_run).await? {
         return Ok(Verdict::Kept);
     }
     blocking(node, move |node| own_copy::delete(node, &volume, deletion, options, &lock)).await
@@ -204,7 +204,7 @@ async fn delete_orphaned_scratch(node: &Arc<StorageContext>) -> Result<(), ApiEr
     let mut names = node.volumes.scratch_names();
     let (jobs, _) = node.store.cluster()?.jobs().await.map_err(|error| node.store.report_error(error))?;
     names.retain(|name| !jobs.iter().any(|job| name.starts_with(job.id.as_str())));
-    names.retain(|name| super::binds::copies::Name::parse(name).is_none());
+    names.retain(|name| crate::bind_files::copies::Name::parse(name).is_none());
     // A restored store may not know them yet.
     names.retain(|name| !name.split_once('-').is_some_and(|(job, _)| node.jobs.is_here(job)));
     blocking(node, |node| {

@@ -43,6 +43,7 @@
 
 pub mod archives;
 pub mod attach;
+pub mod bind_files;
 pub mod binds;
 mod checkpoint_pauses;
 pub mod commands;
@@ -66,11 +67,15 @@ pub mod plan;
 pub mod receive;
 pub mod records;
 pub mod registration;
+mod replaced;
 pub mod resize;
+pub mod revert;
 pub mod send;
 pub mod snapshot;
 mod source_check;
+pub mod staleness;
 pub mod standby;
+pub mod standby_link;
 pub mod superseded;
 pub mod survey;
 mod transfers;

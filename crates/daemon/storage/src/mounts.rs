@@ -7,7 +7,7 @@ use api::{Alias, ApiError, Bind, ErrorKind, JobStorage, Mount, NodeSource, Sourc
 use checkpoint::COVER_DIRECTORY;
 use volumes::{Location, Root, Selection, Storage};
 
-use crate::{binds, copies, devices, inventory};
+use crate::{bind_files, binds, copies, devices, inventory};
 
 /// The file that a job finds in place of a stale copy.
 const NOTICE: (&str, &str) = (
@@ -105,7 +105,7 @@ fn is_in_tmpfs(storage: &JobStorage, alias: &Alias) -> bool {
 /// # Errors
 /// If it is missing.
 pub fn of_bind(node: &Storage, bind: &Bind) -> Result<NodeSource, ApiError> {
-    let source = binds::source(node, bind).ok().filter(|source| source.exists());
+    let source = bind_files::source(node, bind).ok().filter(|source| source.exists());
     source
         .map(NodeSource::Bind)
         .ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("{bind} or its copy is missing")))

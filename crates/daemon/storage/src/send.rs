@@ -21,8 +21,8 @@ use volumes::transfer::Transfer;
 use crate::connection;
 use crate::context::StorageContext;
 use crate::plan::{Planner, Subject};
-use crate::standby::link::{Claim, Pauses, Refresh, StandbyLink};
 use crate::standby::sender;
+use crate::standby_link::{Claim, Pauses, Refresh, StandbyLink};
 use crate::transfers::{Outgoing, Shared, Transfers};
 
 /// A transfer. Dropping it without [`Departure::commit`] or [`Departure::abort`] leaves the decision to the target.

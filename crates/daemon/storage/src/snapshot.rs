@@ -11,6 +11,7 @@ use api::{ApiError, ErrorKind, FileIdentity, FilePath, HeldFile, JobStorage, Mou
 use sys::fs::anonymous_device;
 use volumes::{FileKind, Location, Root, Selection, Status, Storage, StorageError};
 
+use crate::bind_files::{self, loan};
 use crate::dependents::{self, Sign};
 use crate::job_root::JobRoot;
 use crate::lock_tables::LockTables;
@@ -91,8 +92,8 @@ pub(crate) fn check(node: &Storage, name: &str, snapshot: &StorageSnapshot) -> s
     }
     for (index, inner, fingerprint) in &snapshot.bound_files {
         let Some(Mount { source: Source::Bind(bind), .. }) = snapshot.storage.mounts.get(*index) else { continue };
-        let source = binds::source(node, bind).map_err(ApiError::internal)?;
-        if binds::fingerprint(&within(&source, inner)).as_ref() != Some(fingerprint) {
+        let source = bind_files::source(node, bind).map_err(ApiError::internal)?;
+        if loan::fingerprint(&within(&source, inner)).as_ref() != Some(fingerprint) {
             return Err(changed(within(Path::new(&bind.path), inner).display().to_string()));
         }
     }
@@ -120,7 +121,7 @@ fn bound_files(root: &JobRoot, storage: &JobStorage, files: &[HeldFile]) -> Vec<
         let (index, inner) = around.min_by_key(|(_, inner)| inner.as_os_str().len())?;
         let Source::Bind(_) = storage.mounts[index].source else { return None };
         let file = root.pin(&path).filter(|file| file.status.kind == FileKind::Regular)?;
-        Some((index, inner.to_owned().into(), binds::fingerprint(&file.link())?))
+        Some((index, inner.to_owned().into(), loan::fingerprint(&file.link())?))
     };
     files.iter().map(|file| file.path.to_path_buf()).chain(written).filter_map(describe).collect()
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tokio::sync::{Notify, RwLock, watch};
 
 use crate::plan::Planner;
-use crate::standby::link::StandbyLink;
+use crate::standby_link::StandbyLink;
 
 /// A planner that the migration and the shim's requests share; `None` once the migration has ended.
 pub(crate) type Shared = Arc<Mutex<Option<Planner>>>;

@@ -54,6 +54,7 @@ struct Control {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
     /// Outgoing packets are dropped, and incoming ones queue for the pump.
+    #[expect(dead_code, reason = "it is the value of zeroed memory")]
     Drop,
     /// Through the pump. While that is parked, they queue in both directions.
     Pump,

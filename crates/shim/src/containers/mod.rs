@@ -8,6 +8,4 @@
 //! | [`supervise`] | the main thread starts, stops and restarts them, as [`lifecycle::containers`] decides |
 
 pub mod inode_ranges;
-pub mod setup;
-pub mod supervise;
 pub mod table;

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::inode_ranges::InodeRanges;
-use crate::health::Suspension;
+use crate::suspension::Suspension;
 
 /// See the module documentation.
 #[derive(Debug)]

@@ -12,9 +12,7 @@
 //! processes. No process in the job relays its streams: the shim holds their other ends.
 
 pub mod capture;
-pub mod command;
 pub mod serve;
 pub mod start;
-pub mod table;
 
 pub use capture::{Captured, run_captured};

@@ -6,14 +6,14 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::exec::{ExecEvent, ExecInput, ExecReply, ExecRequest, ShimExecRequest};
+use api::{ApiError, Connection, ErrorKind, Reply, ShimState, User};
 use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 
-use super::command::Client;
 use crate::Shared;
 use crate::commands::{Command, CommandSender, ExecStart};
-use api::exec::{ExecEvent, ExecInput, ExecReply, ExecRequest, ShimExecRequest};
-use api::{ApiError, Connection, ErrorKind, Reply, ShimState, User};
+use crate::stdio::exec::Client;
 
 /// Interval between attempts to pass input to a paused job.
 const RETRY_DELAY: Duration = Duration::from_millis(10);

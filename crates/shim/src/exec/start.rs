@@ -3,17 +3,17 @@
 use std::io;
 use std::path::Path;
 
+use api::exec::ExecCommand;
+use api::{ApiError, ErrorKind, JobDefinition, JobSpec, User};
 use checkpoint::{Launch, Obstacle};
 use lifecycle::containers::Member;
 
-use super::command::{Client, Exec, Label};
-use super::table::COMMANDS_MAX;
 use crate::commands::ExecStart;
-use crate::containers::supervise::spec_of;
 use crate::ends::{self, Ends};
+use crate::job::supervise::spec_of;
 use crate::job::{self, Job};
-use api::exec::ExecCommand;
-use api::{ApiError, ErrorKind, JobDefinition, JobSpec, User};
+use crate::stdio::exec::{Client, Exec, Label};
+use crate::stdio::execs::COMMANDS_MAX;
 
 /// `PATH` for a job whose environment is unknown.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

@@ -19,6 +19,7 @@ use nix::libc::{SIGINT, SIGTERM};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use crate::suspension::Suspension;
 use record::Record;
 
 /// The job's check and its results.
@@ -44,17 +45,6 @@ impl State {
     fn needs_restart(&self) -> bool {
         let is_wanted = self.is_restarted && self.check.as_ref().is_some_and(|check| check.restart);
         is_wanted && self.record.report.state == HealthState::Unhealthy && !self.record.is_stopping
-    }
-}
-
-/// Holds off the regular probes and the termination of an unhealthy job until it is dropped.
-#[derive(Debug)]
-#[must_use]
-pub struct Suspension(watch::Sender<usize>);
-
-impl Drop for Suspension {
-    fn drop(&mut self) {
-        self.0.send_modify(|count| *count -= 1);
     }
 }
 
@@ -89,8 +79,7 @@ impl Health {
 
     /// Cancels the probe in flight and suspends the checks. They resume with the current definition of the job.
     pub fn suspend(&self) -> Suspension {
-        self.suspensions.send_modify(|count| *count += 1);
-        Suspension(self.suspensions.clone())
+        Suspension::new(&self.suspensions)
     }
 
     /// Forgets all results, for a new version of the job.

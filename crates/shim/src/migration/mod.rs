@@ -16,6 +16,7 @@ mod features;
 pub mod file;
 pub mod files;
 mod heartbeat;
+pub(crate) mod home;
 pub mod liveness;
 mod network;
 mod postcopy;

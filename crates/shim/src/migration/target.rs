@@ -10,10 +10,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use anyhow::Context;
+use api::{ApiError, ErrorKind, NodeAddress, Obstacle};
 use checkpoint::{ClockOffsets, Sandbox, TreeImage};
 use handoff::message::{Claim, Message, Offer, ResidualEnd, SectionKind, Wanted};
 use handoff::target::{Action, Event, Extension, Outcome};
 use handoff::{Limits, Target};
+use host::job_log::Log;
+use identity::LinkEnd;
+use netplane::{HomeConnection, NetPlane, NetPreview};
 use scopeguard::ScopeGuard;
 
 use super::connection::{Arrival, Peer, batch, extension, lanes};
@@ -29,10 +33,6 @@ use crate::containers::table::ContainersOffer;
 use crate::job::{Announced, Job, JobEnvironment};
 use crate::stdio::StdioImage;
 use crate::{Shared, daemon, obstacles};
-use api::{ApiError, ErrorKind, NodeAddress, Obstacle};
-use host::job_log::Log;
-use identity::LinkEnd;
-use netplane::{HomeConnection, NetPlane, NetPreview};
 
 /// The phases of an incoming migration, in order.
 enum Phase<'a> {
@@ -464,7 +464,7 @@ impl Running {
         shared.set_home(home.clone());
         shared.publish_running(epoch, sandbox.root_pid());
         let home = home.map(|(node, _)| node);
-        let notifications = crate::upgrade::notify::Notifications::open(&shared, sandbox.net_namespace());
+        let notifications = crate::job::notify::Notifications::open(&shared, sandbox.net_namespace());
         let (announced, relays) = (Announced::now(), Vec::new());
         Job { shared, sandbox, links, plane, stdio, epoch, announced, home, relays, notifications }
     }

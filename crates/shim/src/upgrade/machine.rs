@@ -16,9 +16,8 @@ use tokio::runtime::Handle;
 
 use super::readiness::Readiness;
 use crate::commands::{CommandSender, UpgradeStart};
-use crate::containers::setup;
-use crate::health::Suspension;
-use crate::job::{self, Job};
+use crate::job::{self, Job, setup};
+use crate::suspension::Suspension;
 use crate::{Shared, mounts};
 
 /// The interval between steps. Held connections wait for up to this long at each stage.
@@ -465,7 +464,7 @@ fn refuse_or_define(job: &mut Job, options: &UpgradeOptions) -> Result<JobDefini
             format!("return it there first: migd move {name} {home}"),
         );
     }
-    job.notifications.iter_mut().for_each(super::notify::Notifications::begin_upgrade);
+    job.notifications.iter_mut().for_each(crate::job::notify::Notifications::begin_upgrade);
     if !options.hold && job.notifications.as_ref().is_some_and(|store| !store.inodes().is_empty()) {
         return refuse("has stored descriptors, which only one version can use".into(), "add --hold".into());
     }

@@ -18,7 +18,6 @@
 //! | `requests` | starts an upgrade and reports its status, on the control thread |
 
 pub mod machine;
-pub mod notify;
 mod readiness;
 pub mod requests;
 pub mod state;

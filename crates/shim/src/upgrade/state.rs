@@ -12,7 +12,7 @@ pub struct Upgrades {
     /// The status of the latest upgrade.
     pub(super) status: watch::Sender<Option<UpgradeStatus>>,
     /// The number of descriptors in the job's store.
-    pub(super) stored: AtomicUsize,
+    pub(crate) stored: AtomicUsize,
     /// See [`api::ShimReport::has_notified`].
     pub has_notified: watch::Sender<Option<bool>>,
 }

@@ -9,5 +9,4 @@
 
 pub(crate) mod added;
 pub(crate) mod definition;
-pub mod select;
 pub(crate) mod upgrade;

@@ -20,8 +20,8 @@ use daemon_node::task::boxed;
 use daemon_node::timing::TIMING;
 use daemon_storage::containers::distribution;
 use daemon_storage::copies;
-use daemon_storage::standby::link::{Pauses, Refresh};
 use daemon_storage::standby::{last_refresh, sender};
+use daemon_storage::standby_link::{Pauses, Refresh};
 
 use crate::context::JobContext;
 

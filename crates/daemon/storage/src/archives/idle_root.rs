@@ -19,6 +19,7 @@ use sys::namespaces::mounts::{self, Attributes};
 use sys::namespaces::{self, Namespaces};
 
 use super::session::Session;
+use crate::bind_files::loan;
 use crate::containers::distribution;
 use crate::mounts::{of_alias, of_bind};
 use crate::{binds, copies, own_copy, records};
@@ -55,7 +56,7 @@ impl IdleRoot {
                 Source::Alias(_) => continue,
                 Source::Bind(bind) => {
                     // A writable file that was copied has returned to its origin.
-                    let has_it = bind.copy.is_some() && !binds::is_writable(bind)
+                    let has_it = bind.copy.is_some() && !loan::is_writable(bind)
                         || bind.copy.is_none() && bind.is_on(&node.name);
                     let source = of_bind(&node.volumes, bind).ok().filter(|_| has_it);
                     sources.push(

@@ -14,12 +14,11 @@ use daemon_node::peer::request;
 use volumes::StorageError;
 
 use super::incoming::Incoming;
-use super::replaced;
 use super::session::Session;
 use crate::attach::Size;
 use crate::context::StorageContext;
 use crate::users::Users;
-use crate::{commands, copies, deletion, records};
+use crate::{commands, copies, deletion, records, replaced};
 
 /// The node with the volume's current copy, or this one if there is none or it is down.
 pub async fn node_for(node: &Node, selector: &str) -> Result<String, ApiError> {

@@ -12,9 +12,8 @@ use cluster_addr::VolumeRecord;
 use daemon_node::task::Backoff;
 use volumes::Storage;
 
-use super::replaced;
 use crate::context::StorageContext;
-use crate::{attach, blocking, copies, inventory, records};
+use crate::{attach, blocking, copies, inventory, records, replaced};
 
 /// The extension of the record of a volume that is being imported.
 const IMPORTING: &str = "importing";

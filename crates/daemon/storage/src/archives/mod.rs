@@ -20,7 +20,6 @@ mod incoming;
 mod job_files;
 pub mod leftovers;
 mod point;
-pub(crate) mod replaced;
 mod restore;
 mod session;
 

@@ -19,7 +19,7 @@ use volumes::{CopyState, Mark};
 use super::fallback;
 use crate::context::StorageContext;
 use crate::records::{list, refuse_if_used, user_of};
-use crate::{blocking, copies, unclaimed};
+use crate::{blocking, copies, staleness, unclaimed};
 
 static RESERVED: LazyLock<watch::Sender<Vec<String>>> = LazyLock::new(watch::Sender::default);
 
@@ -232,10 +232,10 @@ fn take_own(node: &Node, volumes: &mut Vec<StoredVolume>, mark: Option<&Mark>) -
 fn refuse_orphan(node: &Node, path: &str, mark: Option<&Mark>, allow_stale_ms: Option<u64>) -> Result<(), ApiError> {
     let Some(mark) = mark.filter(|mark| mark.state != CopyState::Complete) else { return Ok(()) };
     let since_ms = mark.current_at().filter(|_| mark.state == CopyState::Stale).map(volumes::Time::unix_ms);
-    if fallback::is_allowed(since_ms, allow_stale_ms) {
+    if staleness::is_allowed(since_ms, allow_stale_ms) {
         return Ok(());
     }
-    let (state, hint) = match since_ms.map(fallback::age) {
+    let (state, hint) = match since_ms.map(staleness::age) {
         Some((age, enough)) => (
             format!("the stale copy on node {} is {age} old", node.name),
             format!("to start on that copy and lose all later changes, add: --allow-stale {enough}"),

@@ -11,6 +11,7 @@ use lifecycle::copies::{Refusal, VolumeCopy};
 use super::Start;
 use crate::context::StorageContext;
 use crate::copies::{self, Gap};
+use crate::staleness::{age, is_allowed};
 use crate::{own_copy, records, registration, survey};
 
 /// Why the current copy of a volume is unavailable.
@@ -105,23 +106,9 @@ pub(crate) fn start_empty(job: &str) -> String {
     format!("to start without the data: migd start {job} --empty-volumes")
 }
 
-/// Whether a copy that was current at `since_ms` has at most the allowed age.
-pub(crate) fn is_allowed(since_ms: Option<u64>, allowed_ms: Option<u64>) -> bool {
-    since_ms.zip(allowed_ms).is_some_and(|(since_ms, allowed_ms)| unix_ms().saturating_sub(since_ms) <= allowed_ms)
-}
-
 /// Whether a volume is a writable layer that an empty one may replace, as a copy from the time of its creation.
 pub(crate) fn is_new_layer(volume: &VolumeRecord, allowed_ms: Option<u64>) -> bool {
     records::is_layer(volume) && is_allowed(Some(volume.created_ms), allowed_ms)
-}
-
-/// The age of a copy, and a value for `--allow-stale` with a margin for the time that it takes to repeat the command.
-pub fn age(since_ms: u64) -> (String, String) {
-    match unix_ms().saturating_sub(since_ms) / 1000 {
-        seconds @ ..120 => (format!("{seconds} s"), "5m".to_owned()),
-        seconds @ ..7200 => (format!("{} min", seconds / 60), format!("{}m", seconds / 60 + 5)),
-        seconds => (format!("{} h", seconds / 3600), format!("{}h", seconds / 3600 + 2)),
-    }
 }
 
 /// Nodes that are equally good for a lost job.

@@ -10,7 +10,7 @@ use daemon_node::ids;
 use daemon_node::node::Node;
 use volumes::CopyState;
 
-use super::WRITABLE;
+use crate::bind_files::loan::WRITABLE;
 use crate::context::StorageContext;
 use crate::{blocking, paths, records};
 

@@ -21,7 +21,6 @@
 //! * A write-back overwrites the origin only during the [loan](lend) to which its copy belongs.
 
 pub mod classify;
-pub mod copies;
 mod crash;
 pub mod merge;
 pub mod provide;
@@ -34,41 +33,14 @@ pub mod write_back;
 
 use std::collections::BTreeSet;
 use std::fs::Metadata;
-use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use api::{ApiError, Bind, ErrorKind, NodeAddress};
 use daemon_node::node::Node;
-use volumes::{Location, Selection, Side, Storage, StorageError};
 
 use crate::context::StorageContext;
 use crate::paths;
-
-/// The first letter of a writable bind's ID. The others are hexadecimal digits.
-const WRITABLE: char = 'w';
-
-/// The file or directory that a job mounts for a bind on this node.
-///
-/// # Errors
-/// If the copy of a file is missing.
-pub(crate) fn source(storage: &Storage, bind: &Bind) -> Result<PathBuf, StorageError> {
-    let Some(copy) = &bind.copy else { return Ok(PathBuf::from(&bind.resolved)) };
-    let directory = storage.path(&Location::Scratch(copy.clone()))?;
-    if !bind.is_file {
-        return Ok(directory);
-    }
-    let file = std::fs::read_dir(&directory).and_then(|mut all| all.next().ok_or(io::ErrorKind::NotFound)?);
-    file.map(|file| file.path()).map_err(at(&directory))
-}
-
-/// The directory and the entries to copy, for a bind with this source.
-pub(crate) fn tree<'a>(bind: &Bind, source: &'a Path) -> (&'a Path, Selection) {
-    match source.parent().zip(source.file_name()).filter(|_| bind.is_file) {
-        Some((directory, name)) => (directory, Selection::Files([name.as_encoded_bytes().to_vec().into()].into())),
-        None => (source, Selection::all()),
-    }
-}
 
 /// Follows the symbolic links to an origin that is on this node.
 ///
@@ -85,38 +57,6 @@ pub(crate) fn resolve(node: &Node, bind: &Bind) -> Result<String, ApiError> {
     }
     let kind = if bind.is_file { "file" } else { "directory" };
     Err(ApiError::new(ErrorKind::NotFound, format!("node {} has no {kind} {}", node.name, bind.path)))
-}
-
-/// Notes in a writable bind that its new copy was made from the origin. `file` is one of the two.
-///
-/// The base becomes `FINGERPRINT@TIME`. The time is that in the copy's name, and identifies this *loan* of the origin.
-pub(crate) fn lend(bind: &mut Bind, file: &Path) {
-    let name = bind.copy.as_deref().and_then(copies::Name::parse);
-    bind.base = name.map(|name| format!("{}@{}", fingerprint(file).unwrap_or_default(), name.time));
-}
-
-/// The owner in the origin's mark during the loan to which this bind's copy belongs.
-pub(crate) fn mark_owner(bind: &Bind) -> String {
-    loan_owner(bind, base(bind).map(|(_, loan)| loan))
-}
-
-/// `ID-TIME`. With only the bind's ID, a repeated write-back would overwrite an origin that a later run has taken.
-fn loan_owner(bind: &Bind, loan: Option<&str>) -> String {
-    loan.map_or_else(|| bind.id.clone(), |loan| format!("{}-{loan}", bind.id))
-}
-
-/// The fingerprint and the loan that [`lend`] has noted.
-fn base(bind: &Bind) -> Option<(&str, &str)> {
-    bind.base.as_deref()?.split_once('@')
-}
-
-/// A file's size and modification time, which its copies have too.
-pub(crate) fn fingerprint(file: &Path) -> Option<String> {
-    file.metadata().ok().map(|found| format!("{} {}.{:09}", found.len(), found.mtime(), found.mtime_nsec()))
-}
-
-pub(crate) fn is_writable(bind: &Bind) -> bool {
-    bind.id.starts_with(WRITABLE)
 }
 
 /// The names of the copies that this node's jobs have, or had in their last runs.
@@ -136,8 +76,4 @@ fn others(node: &Node) -> Vec<NodeAddress> {
             hops,
         })
     })
-}
-
-fn at(path: &Path) -> impl Fn(io::Error) -> StorageError + '_ {
-    move |source| StorageError::File { side: Side::Local, path: path.to_owned(), source }
 }

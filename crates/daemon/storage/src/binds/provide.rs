@@ -8,7 +8,9 @@ use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use tokio::task::JoinSet;
 
-use super::{copies, is_writable, others, spares, transfer, write_back};
+use super::{others, spares, transfer, write_back};
+use crate::bind_files::copies;
+use crate::bind_files::loan::is_writable;
 use crate::blocking;
 use crate::context::StorageContext;
 
@@ -152,8 +154,8 @@ async fn writable(node: &Arc<StorageContext>, need: Need<'_>, bind: &Bind) -> Re
     // A link that is changed later must not redirect the write-back.
     provided.path.clone_from(&provided.resolved);
     if provided.copy.is_some() {
-        let file = super::source(&node.volumes, &provided).unwrap_or_default();
-        super::lend(&mut provided, &file);
+        let file = crate::bind_files::source(&node.volumes, &provided).unwrap_or_default();
+        crate::bind_files::loan::lend(&mut provided, &file);
     }
     Ok(provided)
 }

@@ -24,9 +24,11 @@ use daemon_node::obstacles::Participants;
 use volumes::transfer::{Transfer, Undecided, serve};
 use volumes::{Mark, Storage, Time};
 
-use super::copies::{self, Name, Temporary};
 use super::crash::CRASH_AFTER;
-use super::{fingerprint, lend, mark_owner, source, transfer, write_back};
+use super::{transfer, write_back};
+use crate::bind_files::copies::{self, Name, Temporary};
+use crate::bind_files::loan::{fingerprint, lend, mark_owner};
+use crate::bind_files::source;
 use crate::plan::{Planner, Subject};
 
 const NODES: [&str; 3] = ["a", "b", "c"];

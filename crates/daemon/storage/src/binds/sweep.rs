@@ -9,8 +9,8 @@ use daemon_node::task::boxed;
 use lifecycle::Custody;
 use volumes::{Location, Selection};
 
-use super::copies::{Name, is_owed};
 use super::{copies_in_use, write_back};
+use crate::bind_files::copies::{Name, is_owed};
 use crate::blocking;
 use crate::context::StorageContext;
 

@@ -10,9 +10,10 @@ use daemon_node::peer::protocol::storage::{BindOutcome, SentBind};
 use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use volumes::transfer::Transfer;
-use volumes::{Location, Selection, Storage, StorageError};
+use volumes::{Storage, StorageError};
 
-use super::{at, copies, is_writable};
+use crate::bind_files::loan::is_writable;
+use crate::bind_files::{copies, plan};
 use crate::context::StorageContext;
 use crate::{blocking, connection};
 
@@ -109,7 +110,7 @@ pub async fn send(node: &Arc<StorageContext>, request: request::SendBind) -> Res
     }
     let (resolved, own) = (bind.resolved.clone(), bind.clone());
     let found = blocking(node, move |node| {
-        let source = super::source(&node.volumes, &own).ok().and_then(|source| source.canonicalize().ok());
+        let source = crate::bind_files::source(&node.volumes, &own).ok().and_then(|source| source.canonicalize().ok());
         Ok((source, fingerprint.is_some() && copies::fingerprint(&node.volumes, &own) == fingerprint))
     });
     let source = match found.await? {
@@ -135,22 +136,6 @@ pub async fn send(node: &Arc<StorageContext>, request: request::SendBind) -> Res
     });
     let outcome = sent.await?.map_err(|reason| obstacles::into_error(&context, &[participants.obstacle(reason)]))?;
     Ok(SentBind { resolved, outcome })
-}
-
-/// Plans to copy a bind's `source` to a new scratch directory.
-///
-/// # Errors
-/// As [`Transfer::plan_copy`].
-pub(crate) fn plan(transfer: &mut Transfer, bind: &Bind, source: &Path, copy: &str) -> Result<(), StorageError> {
-    let source = source.canonicalize().map_err(at(source))?;
-    match super::tree(bind, &source) {
-        (directory, Selection::Files(names)) if is_writable(bind) && bind.copy.is_none() => {
-            let names = Vec::from_iter(names.iter().map(|name| name.as_slice()));
-            let owner = super::loan_owner(bind, copies::Name::parse(copy).map(|name| name.time));
-            transfer.plan_files(&owner, directory, &names, &Location::Scratch(copy.to_owned()))
-        }
-        (directory, selection) => transfer.plan_copy(&bind.id, directory, selection, copy),
-    }
 }
 
 pub(super) fn copy_to(

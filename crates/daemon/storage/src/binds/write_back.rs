@@ -16,12 +16,13 @@ use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use volumes::{CopyState, Mark, Storage, StorageError, Time};
 
-use super::copies::{self, Name, OWED, Temporary, is_owed};
 use super::crash::crash_point;
-use super::{at, is_writable, others, transfer};
-use crate::attach::fallback;
-use crate::blocking;
+use super::{others, transfer};
+use crate::bind_files::copies::{self, Name, OWED, Temporary, is_owed};
+use crate::bind_files::loan::is_writable;
+use crate::bind_files::{absence_in, at};
 use crate::context::StorageContext;
+use crate::{blocking, staleness};
 
 /// Makes the copies of a run that has ended owed, and tries to write them back.
 ///
@@ -133,13 +134,13 @@ pub async fn reclaim(node: &Arc<StorageContext>, request: request::ReclaimFile) 
     }
     let Some(mark) = absent().await? else { return Ok(()) };
     let since_ms = mark.current_at().filter(|_| mark.state == CopyState::Stale).map(Time::unix_ms);
-    if fallback::is_allowed(since_ms, allow_stale_ms) {
+    if staleness::is_allowed(since_ms, allow_stale_ms) {
         let unmark = move |node: &StorageContext| {
             File::open(&path).and_then(|it| node.volumes.mark_file(&it, None)).map_err(at(&path))
         };
         return blocking(node, unmark).await;
     }
-    let last_resort = match since_ms.map(fallback::age) {
+    let last_resort = match since_ms.map(staleness::age) {
         Some((age, enough)) => format!("to start on the file as it was {age} ago, add: --allow-stale {enough}"),
         None => "the file is incomplete, so replace it".to_owned(),
     };
@@ -168,16 +169,9 @@ pub(crate) fn absence(storage: &Storage, path: &Path) -> Result<Option<Mark>, St
     Ok(absence_in(path, &storage.look_up(path)?))
 }
 
-/// As [`absence`], from the file's lookup.
-pub(crate) fn absence_in(path: &Path, found: &volumes::Lookup) -> Option<Mark> {
-    let ((depth, mark), status) = found.mark.clone().zip(found.status)?;
-    let is_own = depth + 1 == path.components().count();
-    (is_own && mark.state != CopyState::Complete && !mark.is_modified(&status)).then_some(mark)
-}
-
 /// Makes a copy owed, if it exists.
 pub(super) fn save(storage: &Storage, bind: &Bind) -> Result<(), StorageError> {
-    let (Some(name), Ok(file)) = (&bind.copy, super::source(storage, bind)) else { return Ok(()) };
+    let (Some(name), Ok(file)) = (&bind.copy, crate::bind_files::source(storage, bind)) else { return Ok(()) };
     let path = storage.own_file(name, OWED)?;
     let saved = File::open(file).and_then(|file| file.sync_all()).and_then(|()| Ok(host::json::to_vec(bind)?));
     saved.and_then(|json| host::durable::replace(&path, &json)).map_err(at(&path))
@@ -218,8 +212,8 @@ async fn store(node: &Arc<StorageContext>, bind: Bind, local: Bind) -> Result<()
 
 /// The file operations of [`store`]. Returns the file beside the origin, if the content is saved there.
 pub(super) fn apply(storage: &Storage, bind: &Bind, local: &Bind) -> Result<Option<PathBuf>, StorageError> {
-    let (origin, owner) = (PathBuf::from(&bind.resolved), super::mark_owner(bind));
-    let copy = super::source(storage, local)?;
+    let (origin, owner) = (PathBuf::from(&bind.resolved), crate::bind_files::loan::mark_owner(bind));
+    let copy = crate::bind_files::source(storage, local)?;
     if absence(storage, &origin)?.is_some_and(|mark| mark.owner == owner) {
         // In place, because other containers may have the file mounted.
         let overwrite = || {
@@ -231,7 +225,8 @@ pub(super) fn apply(storage: &Storage, bind: &Bind, local: &Bind) -> Result<Opti
         };
         return overwrite().map(|()| None).map_err(at(&origin));
     }
-    let is_unchanged = super::fingerprint(&copy).as_deref() == super::base(bind).map(|(fingerprint, _)| fingerprint);
+    let is_unchanged = crate::bind_files::loan::fingerprint(&copy).as_deref()
+        == crate::bind_files::loan::base(bind).map(|(fingerprint, _)| fingerprint);
     if is_unchanged || storage.digest(&origin)? == storage.digest(&copy)? {
         return Ok(None);
     }

@@ -1,4 +1,4 @@
-//! Plans the [binds] and aliases of a migrating job.
+//! Plans the [binds](crate::binds) and aliases of a migrating job.
 //!
 //! The target mounts the origin if it has that with the content that the job sees. Otherwise it gets a new copy.
 
@@ -12,19 +12,20 @@ use daemon_node::obstacles::Reason;
 use volumes::{Location, Selection, Side, Status, StorageError};
 
 use super::{Planner, Result};
-use crate::binds::copies::{self, Temporary};
+use crate::bind_files::copies::{self, Temporary};
+use crate::bind_files::{self, loan};
 use crate::binds::{self, transfer, write_back};
 use crate::job_root::Pinned;
 
 impl Planner {
     /// Plans the bind at `target`, and changes it to what the target mounts. Returns whether those are other files.
     pub(super) fn plan_bind(&mut self, target: &Path, bind: &mut Bind, files: &[HeldFile]) -> Result<bool> {
-        let (mut source, node) = (binds::source(&self.node, bind)?, self.job.participants.target.clone());
+        let (mut source, node) = (bind_files::source(&self.node, bind)?, self.job.participants.target.clone());
         let name = copies::new_name(&self.job.id, bind);
         self.scratch.extend(bind.copy.clone().map(Location::Scratch));
         match self.replaced(target, &source) {
             // An editor has replaced the file. The job keeps the old one, as it would on this node.
-            Some(seen) if bind.is_file && !binds::is_writable(bind) => source = self.stage(bind, &seen)?,
+            Some(seen) if bind.is_file && !loan::is_writable(bind) => source = self.stage(bind, &seen)?,
             Some(_) => {
                 self.reasons.push(Reason::MountReplaced(target.to_owned()));
                 return Ok(true);
@@ -45,9 +46,9 @@ impl Planner {
             }
             None => {}
         }
-        transfer::plan(&mut self.transfer, bind, &source, &name)?;
-        if bind.copy.replace(name).is_none() && binds::is_writable(bind) {
-            binds::lend(bind, &source);
+        bind_files::plan(&mut self.transfer, bind, &source, &name)?;
+        if bind.copy.replace(name).is_none() && loan::is_writable(bind) {
+            loan::lend(bind, &source);
         }
         Ok(true)
     }
@@ -102,7 +103,7 @@ impl Planner {
         let (is_shared, node) = (self.transfer.is_shared(source, &ours, &theirs)?, &self.job.participants.target);
         bind.shared_with.retain(|name| name != node);
         bind.shared_with.extend((is_shared && *node != bind.node).then(|| node.clone()));
-        self.shared.extend((is_shared && binds::is_writable(bind) && !ours.space.is_local).then(|| source.to_owned()));
+        self.shared.extend((is_shared && loan::is_writable(bind) && !ours.space.is_local).then(|| source.to_owned()));
         Ok(is_shared)
     }
 
@@ -110,13 +111,13 @@ impl Planner {
     fn plan_return(&mut self, target: &Path, bind: &Bind, source: &Path, files: &[HeldFile]) -> Result<bool> {
         let (origin, source) = (Path::new(&bind.resolved), &source.canonicalize().unwrap_or(source.to_owned()));
         let theirs = self.transfer.look_up_one(origin)?;
-        if binds::is_writable(bind) {
-            let owner = binds::mark_owner(bind);
-            let has_left = write_back::absence_in(origin, &theirs).is_some_and(|mark| mark.owner == owner);
-            let (true, (directory, Selection::Files(names))) = (has_left, binds::tree(bind, source)) else {
+        if loan::is_writable(bind) {
+            let owner = loan::mark_owner(bind);
+            let has_left = bind_files::absence_in(origin, &theirs).is_some_and(|mark| mark.owner == owner);
+            let (true, (directory, Selection::Files(names))) = (has_left, bind_files::tree(bind, source)) else {
                 return Ok(false);
             };
-            let (names, to) = (Vec::from_iter(names.iter().map(|it| it.as_slice())), binds::tree(bind, origin).0);
+            let (names, to) = (Vec::from_iter(names.iter().map(|it| it.as_slice())), bind_files::tree(bind, origin).0);
             return self.transfer.plan_files(&owner, directory, &names, &Location::directory(to)).map(|()| true);
         }
         let is_alike =

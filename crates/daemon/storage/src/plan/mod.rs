@@ -30,12 +30,12 @@ use daemon_node::obstacles::{Participants, Reason};
 use volumes::transfer::{Conflict, Round, Transfer};
 use volumes::{Location, Lock, Selection, Status, Storage, StorageError, Time};
 
-use crate::binds::copies::Temporary;
+use crate::bind_files::copies::Temporary;
 use crate::copies;
 use crate::job_root::JobRoot;
 use crate::lock_tables::LockTables;
 use crate::source_check::MountedVolumes;
-use crate::standby::link::{Claim, StandbyLink};
+use crate::standby_link::{Claim, StandbyLink};
 
 /// Maximum number of rounds while the job runs.
 const ROUNDS_MAX: u32 = 16;

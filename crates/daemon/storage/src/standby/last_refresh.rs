@@ -18,10 +18,10 @@ use daemon_node::state_dir;
 use host::paths::{JobPaths, StatePaths};
 use volumes::{Root, Storage};
 
-use super::link::{LinkSpec, StandbyLink};
 use crate::copies;
 use crate::job_root::JobRoot;
 use crate::source_check::MountedVolumes;
+use crate::standby_link::{LinkSpec, StandbyLink};
 
 /// The last refresh of one job.
 pub struct LastRefresh {

@@ -52,7 +52,7 @@ pub async fn serve(node: &Arc<StorageContext>, mut stream: PeerStream, link: req
     let (link, storage) = (receive::accept(stream).await?, Arc::clone(&node.volumes));
     let on_point =
         move |time: volumes::Time| *since_ms.lock().unwrap_or_else(PoisonError::into_inner) = Some(time.unix_ms());
-    super::release_memory().await;
+    crate::standby_link::release_memory().await;
     let mut serving = tokio::task::spawn_blocking(move || volumes::transfer::serve_standby(link, &storage, on_point));
     let served = tokio::select! {
         served = &mut serving => served,

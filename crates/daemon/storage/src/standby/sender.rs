@@ -10,10 +10,10 @@ use daemon_node::peer::Feature;
 use daemon_node::task::boxed;
 
 use super::last_refresh;
-use super::link::{LinkSpec, StandbyLink};
 use crate::context::StorageContext;
 use crate::job_root::JobRoot;
 use crate::resize;
+use crate::standby_link::{LinkSpec, StandbyLink};
 
 const GATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -46,7 +46,7 @@ pub async fn open(
         storage: resize::for_transfer(node, target, job.storage()).await?,
     };
     let root = if job.ended().is_none() { JobRoot::of(job).await? } else { None };
-    super::release_memory().await;
+    crate::standby_link::release_memory().await;
     let link = Arc::new(StandbyLink::open(&node.peers, Arc::clone(&node.volumes), spec, root).await?);
     last_refresh::arrange(&job.paths, link.spec());
     node.transfers.add_standby_link(job.id(), &link);

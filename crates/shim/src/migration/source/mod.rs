@@ -24,28 +24,27 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use handoff::message::{Claim, Message, Offer, SectionKind};
-use handoff::source::{Action, Event, Outcome as Ended};
-use handoff::{Limits, Source, Timer};
-use tokio::sync::mpsc::UnboundedSender;
-
-use crate::commands::Departure;
-use crate::exec::command::Phase;
-use crate::home::{Home, Left};
-use crate::job::{Announced, Externals, Job, Leftovers, Stopped};
-use crate::migration::connection::{Arrival, Frame, Peer, extension};
-use crate::migration::files::{self, Files};
-use crate::migration::forward_queued_packets;
-use crate::migration::postcopy::PageServer;
-use crate::migration::stats::Stats;
-use crate::migration::{SocketsOffer, error_chain, pack};
-use crate::stdio::StdioImage;
-use crate::{daemon, obstacles};
 use api::{
     ApiError, ErrorKind, IN_FILE, MigrationEvent, MigrationOutcome, NodeAddress, Obstacle, ShimEvent, ShimState,
     SocketPlacement,
 };
+use handoff::message::{Claim, Message, Offer, SectionKind};
+use handoff::source::{Action, Event, Outcome as Ended};
+use handoff::{Limits, Source, Timer};
 use host::job_log::Reader;
+use tokio::sync::mpsc::UnboundedSender;
+
+use crate::commands::Departure;
+use crate::job::{Announced, Externals, Job, Leftovers, Stopped};
+use crate::migration::connection::{Arrival, Frame, Peer, extension};
+use crate::migration::files::{self, Files};
+use crate::migration::home::{Home, Left};
+use crate::migration::postcopy::PageServer;
+use crate::migration::stats::Stats;
+use crate::migration::{SocketsOffer, error_chain, forward_queued_packets, pack};
+use crate::stdio::StdioImage;
+use crate::stdio::exec::Phase;
+use crate::{daemon, obstacles};
 use precopy::Precopy;
 use shape::Shape;
 use watchdog::Watchdog;

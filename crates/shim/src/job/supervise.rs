@@ -11,7 +11,7 @@ use lifecycle::containers::{Action, Container, Group, Member};
 use nix::libc;
 
 use super::setup;
-use super::table::{exit_of, status_of};
+use crate::containers::table::{exit_of, status_of};
 use crate::job::{self, Job};
 use crate::mounts;
 

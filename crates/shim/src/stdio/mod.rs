@@ -8,13 +8,20 @@
 //!
 //! Each added container has streams and a log of its own, which are frozen, resumed and finished with the job's.
 
+pub(crate) mod exec;
+pub(crate) mod execs;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use api::exec::WindowSize;
+use api::{Stream, User, unix_ms};
 use checkpoint::{ExternalTerminal, Sandbox};
+use host::job_log::{Log, MAX_PIECE};
+use host::paths::JobPaths;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
@@ -23,12 +30,8 @@ use tokio::sync::watch;
 
 use crate::containers::table::ContainersImage;
 use crate::ends::{Ends, OUTPUTS, PipesImage};
-use crate::exec::command::{ExecImage, Phase};
-use crate::exec::table::Execs;
-use api::exec::WindowSize;
-use api::{Stream, User, unix_ms};
-use host::job_log::{Log, MAX_PIECE};
-use host::paths::JobPaths;
+use crate::stdio::exec::{ExecImage, Phase};
+use crate::stdio::execs::Execs;
 
 pub use crate::ends::ProgramEnds;
 

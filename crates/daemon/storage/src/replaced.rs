@@ -21,7 +21,7 @@ const ID_STEP: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 const IMAGE: &str = "img";
 
 /// The record for the data of `old`. No job has it.
-pub(super) fn record(old: &VolumeRecord) -> VolumeRecord {
+pub(crate) fn record(old: &VolumeRecord) -> VolumeRecord {
     let mut kept = VolumeRecord::new(kept_id(&old.id), old.kind.clone(), old.node.clone(), old.created_ms);
     (kept.preallocated, kept.group_inodes) = (old.preallocated, old.group_inodes);
     records::renamed(&kept)
@@ -46,7 +46,7 @@ pub(crate) async fn keep(node: &Arc<StorageContext>, id: &str, is_dry_run: bool)
 ///
 /// # Errors
 /// As [`keep`].
-pub(super) async fn keep_all(node: &Arc<StorageContext>) -> Result<(), ApiError> {
+pub(crate) async fn keep_all(node: &Arc<StorageContext>) -> Result<(), ApiError> {
     let images = blocking(node, |node| Ok(inventory::ids(&node.volumes, IMAGE))).await?;
     if images.is_empty() {
         return Ok(());

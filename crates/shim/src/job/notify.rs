@@ -43,7 +43,7 @@ pub struct Notifications {
     /// The length of `LISTEN_FDNAMES`.
     names_bytes: usize,
     /// Whether the version that was started last has sent `READY=1`.
-    pub(super) is_ready: bool,
+    pub(crate) is_ready: bool,
     /// Whether a version has sent it more than once.
     has_repeated: bool,
     /// The process from which that version descends, while an older one runs beside it.
@@ -97,35 +97,35 @@ impl Notifications {
     }
 
     /// Begins to wait for the `READY=1` of a new version. If the old one still runs, `ancestor` tells them apart.
-    pub(super) fn expect_ready(&mut self, ancestor: Option<Pid>) {
+    pub(crate) fn expect_ready(&mut self, ancestor: Option<Pid>) {
         self.receive();
         (self.is_ready, self.new_version) = (false, ancestor);
         self.extensions = [None; 2];
     }
 
     /// Forgets the versions of the previous upgrade.
-    pub(super) fn begin_upgrade(&mut self) {
+    pub(crate) fn begin_upgrade(&mut self) {
         self.receive();
         (self.new_version, self.extensions) = (None, [None; 2]);
     }
 
     /// Whether a version has asked for more time to start or to stop, and that time hasn't passed.
-    pub(super) fn extends_timeout(&self, version: Version) -> bool {
+    pub(crate) fn extends_timeout(&self, version: Version) -> bool {
         self.extensions[usize::from(version == Version::New)].is_some_and(|until| Instant::now() < until)
     }
 
     /// The stored descriptors, in the order of their arrival.
-    pub(super) fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
+    pub(crate) fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
         self.store.iter().map(|stored| stored.fd.as_fd()).collect()
     }
 
     /// Their inodes.
-    pub(super) fn inodes(&self) -> Vec<u64> {
+    pub(crate) fn inodes(&self) -> Vec<u64> {
         self.store.iter().map(|stored| stored.inode).collect()
     }
 
     /// The value of `LISTEN_FDNAMES`.
-    pub(super) fn names(&self) -> String {
+    pub(crate) fn names(&self) -> String {
         self.store.iter().map(|stored| stored.name.as_str()).collect::<Vec<_>>().join(":")
     }
 

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 
 use checkpoint::{ExternalTerminal, Sandbox};
 
-use super::command::{Exec, ExecImage, Phase};
+use crate::stdio::exec::{Exec, ExecImage, Phase};
 
 /// The most commands of clients and added containers that a job may have. The image has keys for 84; the others are the shim's.
 pub const COMMANDS_MAX: usize = 80;

@@ -10,13 +10,14 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::commands::{Command, Commands};
-use super::job::{Job, LINGER, Leftovers, linger, wait_for};
-use super::migration::{self, LocalHome};
-use super::{Shared, daemon};
 use api::{ApiError, ErrorKind, MigrationEvent, NodeAddress, ShimEvent, ShimRequest, ShimState};
 use netplane::{HomeState, NetPlane, PeerNode, SharedHomeState};
 use node_net::links::Links;
+
+use crate::commands::{Command, Commands};
+use crate::job::{Job, LINGER, Leftovers, linger, wait_for};
+use crate::migration::{self, LocalHome};
+use crate::{Shared, daemon};
 
 /// The state that remains on this node after the job has exited or migrated.
 #[derive(Debug)]

@@ -1,5 +1,9 @@
 //! A job on its node: its resources, its launch and its exit.
 
+pub(crate) mod notify;
+pub(crate) mod setup;
+pub(crate) mod supervise;
+
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
@@ -8,20 +12,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use checkpoint::{ExitStatus, External, ExternalKey, FdKind, Identity, Launch, Sandbox, SandboxSpec};
-use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-
-use super::containers::setup;
-use super::containers::table::{ContainersOffer, exit_of};
-use super::stdio::{ProgramEnds, Stdio};
-use super::upgrade::notify::Notifications;
-use super::{Shared, daemon, mounts};
 use api::{EnvironmentFile, Exit, ExitFile, JobDefinition, JobSpec, NetworkRules, ShimEvent, TcpEngine, request};
+use checkpoint::{ExitStatus, External, ExternalKey, FdKind, Identity, Launch, Sandbox, SandboxSpec};
 use host::cgroups::JobCgroup;
 use identity::LinkEnd;
 use netplane::{CaptureSite, Engine, NetConfig, NetPlane, PeerNode, ThreadSetting};
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use node_net::links::Links;
+
+use super::containers::table::{ContainersOffer, exit_of};
+use super::stdio::{ProgramEnds, Stdio};
+use super::{Shared, daemon, mounts};
+use crate::job::notify::Notifications;
 
 /// Delays after the first address announcement at which it is repeated, in case a neighbour missed one.
 const REPEAT_ANNOUNCEMENT: [Duration; 3] =

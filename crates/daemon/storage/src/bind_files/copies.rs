@@ -1,7 +1,7 @@
 //! This node's copies of binds. Each is a scratch directory with the name `JOB-BIND-TIME`; that of a file has only it.
 //!
 //! A copy stays while its job doesn't run, for a start without the origin. A migration deletes the source's, and
-//! [`sweep`](super::sweep) deletes those of removed jobs.
+//! [`sweep`](crate::binds::sweep) deletes those of removed jobs.
 
 use std::fs::{File, Permissions};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -19,7 +19,7 @@ use super::at;
 use crate::paths::copy_tree;
 
 /// The extension of the file that makes a copy owed.
-pub(super) const OWED: &str = "owed";
+pub(crate) const OWED: &str = "owed";
 
 /// The parts of a copy's name.
 pub(crate) struct Name<'a> {
@@ -40,7 +40,7 @@ impl Name<'_> {
 
 /// The name of a new copy for the job with this ID.
 pub fn new_name(job: &str, bind: &Bind) -> String {
-    let suffix = if bind.is_volatile && !super::is_writable(bind) { Location::VOLATILE } else { "" };
+    let suffix = if bind.is_volatile && !crate::bind_files::loan::is_writable(bind) { Location::VOLATILE } else { "" };
     format!("{job}-{}-{:012x}{:04x}{suffix}", bind.id, unix_ms(), ids::number() & 0xffff)
 }
 

@@ -1,10 +1,8 @@
 //! Sets aside the copies that a job has left on this node, after it has failed over to older ones.
 //!
 //! Such a copy has the only version of the job's last writes, and would keep the node from getting the volume again. An
-//! image becomes a volume of its own, and a directory is renamed. Each step can be repeated after a crash. [`revert`]
+//! image becomes a volume of its own, and a directory is renamed. Each step can be repeated after a crash. [`crate::revert`]
 //! undoes them.
-
-mod revert;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,7 +20,6 @@ use host::durable;
 use lifecycle::copies::Origin;
 use volumes::{Location, Storage, StorageError};
 
-pub use self::revert::{find, revert};
 use crate::context::StorageContext;
 use crate::inventory::{self, ORIGINS};
 use crate::own_copy::{self, Scan};
@@ -31,8 +28,8 @@ use crate::{blocking, copies, devices, leaving, records, registration};
 /// A file in the job's directory, which exists once no copy is left to set aside.
 const DONE: &str = "copies-set-aside";
 /// What a directory's name gains, before [`RUN_DIGITS`] of the run's ID.
-const DIRECTORY_INFIX: &str = ".superseded-";
-const RUN_DIGITS: usize = 12;
+pub(crate) const DIRECTORY_INFIX: &str = ".superseded-";
+pub(crate) const RUN_DIGITS: usize = 12;
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 
@@ -129,7 +126,7 @@ pub(crate) async fn keep(node: &Arc<StorageContext>, volume: &VolumeRecord, run:
 }
 
 /// The origins of the copies that this node has set aside from a volume, by the first digits of their runs' IDs.
-fn origins(storage: &Storage, volume: &VolumeRecord) -> BTreeMap<String, Origin> {
+pub(crate) fn origins(storage: &Storage, volume: &VolumeRecord) -> BTreeMap<String, Origin> {
     inventory::read(storage, &volume.id, ORIGINS).unwrap_or_default()
 }
 
@@ -140,7 +137,7 @@ async fn user_of(node: &StorageContext, volume: &VolumeRecord) -> Option<(String
 }
 
 /// The record for this node's copy. A repetition gets the same ID and name.
-fn kept_as(node: &str, run: &str, volume: &VolumeRecord, all: &[StoredVolume]) -> VolumeRecord {
+pub(crate) fn kept_as(node: &str, run: &str, volume: &VolumeRecord, all: &[StoredVolume]) -> VolumeRecord {
     let id = kept_id(volume, run);
     let kind = match &volume.kind {
         VolumeKind::Managed { name, size_bytes, device } => VolumeKind::Managed {
@@ -160,7 +157,7 @@ fn kept_id(volume: &VolumeRecord, run: &str) -> String {
 }
 
 /// The first digits of the run's ID, if `kept` is an image that was set aside from `volume`.
-fn run_of(volume: &VolumeRecord, kept: &VolumeRecord) -> Option<String> {
+pub(crate) fn run_of(volume: &VolumeRecord, kept: &VolumeRecord) -> Option<String> {
     let run = kept.id.get(4..kept.id.len().checked_sub(4)?)?;
     (kept.id != volume.id && kept.id == kept_id(volume, run)).then(|| format!("{run:.RUN_DIGITS$}"))
 }
@@ -185,11 +182,11 @@ fn detach(storage: &Storage, volume: &VolumeRecord, kept: &VolumeRecord) -> Resu
 }
 
 /// Durably gives the image or directory of one volume to another.
-fn rename(storage: &Storage, from: &VolumeRecord, to: &VolumeRecord) -> Result<(), StorageError> {
+pub(crate) fn rename(storage: &Storage, from: &VolumeRecord, to: &VolumeRecord) -> Result<(), StorageError> {
     let (from, to) = (storage.path(&copies::location(from))?, storage.path(&copies::location(to))?);
     fs::rename(&from, &to).and_then(|()| durable::sync_entry(&to)).map_err(|error| failure(&from, error))
 }
 
-fn failure(path: &Path, source: io::Error) -> StorageError {
+pub(crate) fn failure(path: &Path, source: io::Error) -> StorageError {
     StorageError::File { side: volumes::Side::Local, path: path.to_owned(), source }
 }

@@ -218,7 +218,7 @@ impl StandbyLink {
             bytes = self.commit_point().await?;
         }
         if !self.has_point.swap(true, Ordering::Relaxed) {
-            super::release_memory().await;
+            crate::standby_link::release_memory().await;
         }
         tracing::debug!(job = job.label(), ?pause, bytes, "refreshed the standby copy");
         if let Some(status) = &mut *job.standby() {
@@ -229,7 +229,7 @@ impl StandbyLink {
     }
 
     /// Brings the copy to the state in which the job's last process has left the volumes.
-    pub(super) async fn refresh_after_exit(&self) -> Result<(), ApiError> {
+    pub(crate) async fn refresh_after_exit(&self) -> Result<(), ApiError> {
         if !self.volumes.is_empty() {
             self.spawn(|transfer| transfer.prepare_point().and_then(|()| transfer.capture())).await?;
             self.commit_point().await?;
@@ -238,7 +238,7 @@ impl StandbyLink {
     }
 
     /// Sends what it can before a pause.
-    pub(super) async fn approach(&self) -> Result<Backlog, ApiError> {
+    pub(crate) async fn approach(&self) -> Result<Backlog, ApiError> {
         let backlog = self.spawn(Transfer::approach_point).await?;
         if backlog == Backlog::Excessive {
             self.close();
@@ -399,4 +399,10 @@ impl Source {
 
 fn closed() -> StorageError {
     StorageError::Connection(io::ErrorKind::NotConnected.into())
+}
+
+/// Returns freed memory to the kernel. A link's first round lists all files, and glibc keeps that memory for the arena
+/// of the thread that ran it, so each new link would add to the daemon's size.
+pub(crate) async fn release_memory() {
+    let _ = tokio::task::spawn_blocking(sys::heap::trim).await;
 }

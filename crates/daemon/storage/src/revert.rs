@@ -15,10 +15,10 @@ use daemon_node::peer::protocol::storage::{Deletion, KeptCopy, Options};
 use daemon_node::task::boxed;
 use volumes::StorageError;
 
-use super::{DIRECTORY_INFIX, RUN_DIGITS};
 use crate::attach::directory;
 use crate::context::StorageContext;
 use crate::standby::receiver;
+use crate::superseded::{DIRECTORY_INFIX, RUN_DIGITS};
 use crate::{blocking, copies, inventory, own_copy, records, registration, survey};
 
 /// The copies of these volumes that this node has set aside.
@@ -61,7 +61,8 @@ pub async fn revert(node: &Arc<StorageContext>, wanted: Vec<KeptCopy>) -> Result
         let run = copy.run.clone();
         let (stored, kept) = check(node, copy, &all).await?;
         let volume = stored.record.clone();
-        let origin = blocking(node, move |node| Ok(super::origins(&node.volumes, &volume).remove(&run))).await?;
+        let origin =
+            blocking(node, move |node| Ok(crate::superseded::origins(&node.volumes, &volume).remove(&run))).await?;
         pairs.push((stored, kept, origin.unwrap_or_default()));
     }
     let (run, mut transaction) = (ids::new_job().map_err(ApiError::internal)?, Transaction::default());
@@ -127,7 +128,7 @@ async fn clear_place(
         Ok((own_copy::describe(node, &own)?, lock))
     })
     .await?;
-    let name = if copy.is_some() { Some(super::keep(node, volume, run).await?) } else { None };
+    let name = if copy.is_some() { Some(crate::superseded::keep(node, volume, run).await?) } else { None };
     if let Some(path) = volume.directory().filter(|path| fs::read_dir(path).is_ok_and(|mut it| it.next().is_some())) {
         return Err(ApiError::new(ErrorKind::Conflict, format!("{path} on node {} has other files", node.name))
             .hint(directory::move_away(node, path)));
@@ -140,21 +141,21 @@ fn kept_of(node: &StorageContext, volume: &VolumeRecord, all: &[StoredVolume]) -
     let Some(path) = volume.directory().map(Path::new) else {
         let exists = |kept: &VolumeRecord| node.volumes.path(&copies::location(kept)).is_ok_and(|path| path.exists());
         let here = all.iter().map(|stored| &stored.record).filter(|kept| kept.node == node.name);
-        let kept = here.filter_map(|kept| Some((super::run_of(volume, kept)?, kept.clone())));
+        let kept = here.filter_map(|kept| Some((crate::superseded::run_of(volume, kept)?, kept.clone())));
         return kept.filter(|(_, kept)| exists(kept)).collect();
     };
     let prefix = format!("{}{DIRECTORY_INFIX}", volume.name());
     let siblings = path.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
     let runs = siblings.filter_map(|entry| Some(entry.path().to_str()?.strip_prefix(&prefix)?.to_owned()));
     let runs = runs.filter(|run| run.len() == RUN_DIGITS);
-    runs.map(|run| (run.clone(), super::kept_as(&node.name, &run, volume, all))).collect()
+    runs.map(|run| (run.clone(), crate::superseded::kept_as(&node.name, &run, volume, all))).collect()
 }
 
 fn rename_back(node: &StorageContext, kept: &VolumeRecord, volume: &VolumeRecord) -> Result<(), StorageError> {
     let storage = &node.volumes;
     inventory::note(storage, volume);
-    super::rename(storage, kept, volume)?;
+    crate::superseded::rename(storage, kept, volume)?;
     inventory::forget(storage, &kept.id);
-    let missing = || super::failure(Path::new(volume.name()), io::ErrorKind::NotFound.into());
+    let missing = || crate::superseded::failure(Path::new(volume.name()), io::ErrorKind::NotFound.into());
     copies::adopt(storage, volume, &storage.open(&copies::location(volume))?.ok_or_else(missing)?)
 }

@@ -1,0 +1,17 @@
+//! The age of a stale copy, and whether a user has allowed it.
+
+use api::unix_ms;
+
+/// The age of a copy, and a value for `--allow-stale` with a margin for the time that it takes to repeat the command.
+pub fn age(since_ms: u64) -> (String, String) {
+    match unix_ms().saturating_sub(since_ms) / 1000 {
+        seconds @ ..120 => (format!("{seconds} s"), "5m".to_owned()),
+        seconds @ ..7200 => (format!("{} min", seconds / 60), format!("{}m", seconds / 60 + 5)),
+        seconds => (format!("{} h", seconds / 3600), format!("{}h", seconds / 3600 + 2)),
+    }
+}
+
+/// Whether a copy that was current at `since_ms` has at most the allowed age.
+pub(crate) fn is_allowed(since_ms: Option<u64>, allowed_ms: Option<u64>) -> bool {
+    since_ms.zip(allowed_ms).is_some_and(|(since_ms, allowed_ms)| unix_ms().saturating_sub(since_ms) <= allowed_ms)
+}

@@ -1,0 +1,17 @@
+//! The facts about a job that its trapped system calls have revealed.
+
+use crate::bridge::DescriptorKeys;
+
+/// Facts about a job that only its trapped calls reveal.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Observations {
+    /// See [`NetPlane::descriptor_keys`].
+    pub keys: DescriptorKeys,
+    /// The number of landlock_restrict_self(2) calls.
+    pub landlock_calls: u64,
+    /// The number of madvise(2) calls with `MADV_WIPEONFORK` or `MADV_DONTFORK`.
+    pub fork_advice_calls: u64,
+    /// The options that the job has used on this node, and that a migration can't keep.
+    pub lost_options: Vec<crate::LostOption>,
+}
