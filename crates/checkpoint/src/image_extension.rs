@@ -1,18 +1,16 @@
 //! The state that image version 8 has added.
 //!
-//! Callers can construct a [`crate::TreeImage`] and its parts, so those can't get new fields. This state is stored as
-//! one entry of [`crate::TreeImage::settings`] instead, under a name that no sysctl has.
+//! Callers can construct a [`checkpoint_model::image::TreeImage`] and its parts, so those can't get new fields. This state is stored as
+//! one entry of [`checkpoint_model::image::TreeImage::settings`] instead, under a name that no sysctl has.
 
 use std::collections::BTreeMap;
 
+use checkpoint_descriptors::baseline::Difference;
+use checkpoint_descriptors::readiness::Unannounced;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::EXTENSION;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-
-use crate::descriptors::baseline::Difference;
-use crate::descriptors::readiness::Unannounced;
-use crate::error::{Error, Result};
-
-pub(crate) const NAME: &str = "@extension";
 
 /// See the module documentation.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,14 +48,16 @@ impl Extension {
     pub fn store(&self, settings: &mut Vec<(String, ByteBuf)>) -> Result<()> {
         if *self != Extension::default() {
             let bytes = codec::to_vec(self).map_err(|error| Error::Image(error.to_string()))?;
-            settings.push((NAME.to_owned(), bytes.into()));
+            settings.push((EXTENSION.to_owned(), bytes.into()));
         }
         Ok(())
     }
 
     /// Removes the entry from an image's settings.
     pub fn take(settings: &mut Vec<(String, ByteBuf)>) -> Result<Extension> {
-        let Some(index) = settings.iter().position(|(name, _)| name == NAME) else { return Ok(Extension::default()) };
+        let Some(index) = settings.iter().position(|(name, _)| name == EXTENSION) else {
+            return Ok(Extension::default());
+        };
         codec::from_slice(&settings.remove(index).1).map_err(|error| Error::Image(error.to_string()))
     }
 }

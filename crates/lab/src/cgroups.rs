@@ -21,7 +21,7 @@ const POLL: Duration = Duration::from_millis(10);
 
 /// The lab's top-level cgroup.
 pub(super) fn root(names: &LabNames) -> Option<PathBuf> {
-    let mount = sys::namespaces::mountinfo::read("self").ok()?.into_iter().find(|mount| mount.kind == "cgroup2")?;
+    let mount = sys::mountinfo::read("self").ok()?.into_iter().find(|mount| mount.kind == "cgroup2")?;
     Some(mount.path().join(format!("migd-{}", names.lab())))
 }
 

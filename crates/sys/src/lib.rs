@@ -26,6 +26,8 @@ pub mod helper_thread;
 pub mod inject;
 pub mod ipc;
 pub mod memory;
+#[doc(hidden)]
+pub mod mountinfo;
 pub mod namespaces;
 pub mod net;
 pub mod proc;
@@ -38,7 +40,6 @@ mod btf;
 #[doc(hidden)]
 mod compat;
 mod errno;
-mod kernel_memory;
 
 #[doc(hidden)]
 #[allow(deprecated)]

@@ -473,7 +473,7 @@ pub fn vdso_address(pid: Pid) -> Option<u64> {
 /// The path of a process's cgroup v2 directory, given the content of its `cgroup` and `mountinfo` files.
 pub fn cgroup_directory(own: &str, mounts: &str) -> Option<PathBuf> {
     let path = own.lines().find_map(|line| line.strip_prefix("0::"))?;
-    let mount = crate::namespaces::mountinfo::parse(mounts.as_bytes()).into_iter().find(|it| it.kind == "cgroup2")?;
+    let mount = crate::mountinfo::parse(mounts.as_bytes()).into_iter().find(|it| it.kind == "cgroup2")?;
     Some(mount.path().join(Path::new(path).strip_prefix(mount.root_path()).ok()?))
 }
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use sys::namespaces::mountinfo::{self, Line};
+use sys::mountinfo::{self, Line};
 
 /// File systems on which any call can block until a server responds.
 const REMOTE: [&str; 10] = ["9p", "afs", "autofs", "ceph", "cifs", "fuse", "lustre", "nfs", "nfs4", "smb3"];

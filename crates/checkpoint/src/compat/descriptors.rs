@@ -1,18 +1,9 @@
-//! Deprecated names of items in [`crate::descriptors`] and [`crate::memory`].
+//! Deprecated names of items in [`checkpoint_descriptors`] and [`checkpoint_memory`].
 
-/// Re-exported by [`crate::descriptors`].
+/// Re-exported by [`checkpoint_descriptors`].
 pub(crate) mod in_descriptors {
     #[deprecated(note = "renamed to `SyscallInjector`")]
-    pub use crate::descriptors::SyscallInjector as Tapes;
+    pub use checkpoint_descriptors::job::SyscallInjector as Tapes;
     #[deprecated(note = "renamed to `obstacles`")]
-    pub use crate::descriptors::obstacles as stay_reasons;
-}
-
-#[doc(hidden)]
-impl crate::memory::Area {
-    #[deprecated(note = "renamed to `is_kernel_provided`")]
-    #[must_use]
-    pub fn is_kernels(&self) -> bool {
-        self.is_kernel_provided()
-    }
+    pub use checkpoint_descriptors::obstacles as stay_reasons;
 }

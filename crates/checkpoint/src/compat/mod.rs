@@ -4,32 +4,17 @@
 
 pub(crate) mod descriptors;
 
-#[allow(unused_imports)]
-pub use descriptors::*;
-
 #[deprecated(note = "renamed to `MoveObstacle`")]
-pub type StayReason = crate::MoveObstacle;
-
-impl crate::Sandbox {
-    #[deprecated(note = "use `Sandbox::container`")]
-    pub fn mount_root(&self, layers: &crate::Layers, files: &crate::StartFiles) -> crate::Result<crate::ContainerRoot> {
-        self.container(None).mount_root(layers, files)
-    }
-
-    #[deprecated(note = "use `Sandbox::container`")]
-    pub fn replace_root(&self, root: crate::ContainerRoot) -> crate::Result<crate::ContainerRoot> {
-        self.container(None).replace_root(root)
-    }
-}
+pub type StayReason = checkpoint_model::obstacles::move_obstacle::MoveObstacle;
 
 /// Deprecated names within modules that still exist. Each of those modules re-exports its names from here.
 pub(crate) mod renamed {
     #[deprecated(note = "renamed to `QueuedData`")]
-    pub type Waiting = crate::terminals::QueuedData;
+    pub type Waiting = checkpoint_model::image::terminals::QueuedData;
     #[deprecated(note = "renamed to `ThreadFsContext`")]
-    pub type ThreadPlaces = crate::image::ThreadFsContext;
+    pub type ThreadPlaces = checkpoint_model::image::ThreadFsContext;
     #[deprecated(note = "renamed to `IpcPermissions`")]
-    pub type Rights = crate::sysv::IpcPermissions;
+    pub type Rights = checkpoint_model::image::sysv::IpcPermissions;
 
     /// A version that the first release gave to images.
     #[deprecated(note = "images have `VERSION`; those from `VERSION_FIRST` on are read")]
@@ -45,7 +30,10 @@ pub(crate) mod renamed {
 #[doc(hidden)]
 impl crate::Source {
     #[deprecated(note = "renamed to `obstacles`")]
-    pub fn stay_reasons(&mut self, external: &dyn crate::External) -> crate::Result<Vec<crate::MoveObstacle>> {
+    pub fn stay_reasons(
+        &mut self,
+        external: &dyn checkpoint_model::external::External,
+    ) -> checkpoint_model::error::Result<Vec<checkpoint_model::obstacles::move_obstacle::MoveObstacle>> {
         self.obstacles(external)
     }
 }
@@ -75,13 +63,13 @@ pub mod machine {
 
 #[deprecated(note = "moved to `obstacles::move_obstacle`")]
 pub mod move_obstacle {
-    pub use crate::obstacles::move_obstacle::*;
+    pub use checkpoint_model::obstacles::move_obstacle::*;
 }
 
 #[deprecated(note = "moved to `namespaces::nested`")]
 pub mod nested {
-    pub use crate::namespaces::nested::MountOrigin as Shown;
-    pub use crate::namespaces::nested::*;
+    pub use checkpoint_model::image::namespaces::MountOrigin as Shown;
+    pub use checkpoint_model::image::namespaces::*;
 }
 
 #[deprecated(note = "moved to `preflight::offer`")]
@@ -91,16 +79,16 @@ pub mod offer {
 
 #[deprecated(note = "moved to `files::tmpfs`")]
 pub mod shm {
-    pub use crate::files::tmpfs::EntryKind as What;
-    pub use crate::files::tmpfs::*;
+    pub use checkpoint_model::image::tmpfs::EntryKind as What;
+    pub use checkpoint_sandbox::mounts::tmpfs::*;
 }
 
 #[deprecated(note = "moved to `files::sparse`")]
 pub mod sparse {
-    pub use crate::files::sparse::*;
+    pub use checkpoint_model::sparse::*;
 }
 
 #[deprecated(note = "moved to `process::state::thread_settings`")]
 pub mod thread_settings {
-    pub use crate::process::state::thread_settings::*;
+    pub use checkpoint_model::image::thread_settings::*;
 }

@@ -9,24 +9,29 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use checkpoint_descriptors::DELETED;
+use checkpoint_descriptors::held_paths::{self, Scope};
+use checkpoint_descriptors::job::{Job, Process};
+use checkpoint_memory::FileMapping;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::held_file::{self, HeldFile, Usage};
+use checkpoint_model::image::descriptors::Origin;
+use checkpoint_model::image::layout::{Backing, MappedFile};
+use checkpoint_model::image::namespaces::{self, Namespaces};
+use checkpoint_model::image::{LiveProcess, ProcessState, TreeImage, WorkingDirectory};
+use checkpoint_model::job::TrackedProcess;
+use checkpoint_sandbox::files::fingerprint;
+use checkpoint_sandbox::files::hard_links::{Inode, LinkFinder, below_root, existing_directory};
+use checkpoint_sandbox::files::node_paths::NodePaths;
+use checkpoint_sandbox::mountinfo;
+use checkpoint_sandbox::mounts::tmpfs;
+use checkpoint_sandbox::namespaces::paths;
+use checkpoint_sandbox::namespaces::scan::{self, JobPaths, Scanner};
+use checkpoint_sandbox::view::SandboxView;
 use sys::Pid;
 use sys::proc::Task;
 
-use crate::descriptors::held_paths::{self, Scope};
-use crate::descriptors::image::Origin;
-use crate::descriptors::{self, DELETED};
-use crate::error::{Error, Result};
-use crate::files::fingerprint;
-use crate::files::hard_links::{Inode, LinkFinder, below_root, existing_directory};
-use crate::files::held_file::{self, HeldFile, Usage};
-use crate::files::node_paths::NodePaths;
-use crate::files::tmpfs;
-use crate::image::{LiveProcess, ProcessState, TreeImage, WorkingDirectory};
-use crate::memory::{self, Backing, FileMapping, MappedFile, TrackedProcess};
-use crate::namespaces::nested::scan::{self, JobPaths, Scanner};
-use crate::namespaces::nested::{self, Namespaces, mountinfo};
 use crate::process::dump;
-use crate::sandbox::SandboxView;
 
 /// How often a running job is scanned before an unlinked file in a copied tree counts as having no remaining name.
 const NAME_SEARCH_ATTEMPTS: usize = 3;
@@ -73,7 +78,7 @@ fn scan_running(
     scope: Scope,
 ) -> Result<Inventory> {
     let mounts = Mounts::read(inside)?;
-    let pids: Vec<_> = processes.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
+    let pids: Vec<_> = processes.iter().map(|p| Process { process: p.process, pid: p.pid }).collect();
     let mut list = List::new(inside.init, &pids, &mounts.namespaces, &mounts.node);
     let mut inventory = Inventory::default();
     for process in processes {
@@ -87,7 +92,7 @@ fn scan_running(
             list.add_running_directories(inside, process.process);
         }
     }
-    let open = held_paths::of_running(&descriptors::Job { init: inside.init, processes: &pids }, names, scope)?;
+    let open = held_paths::of_running(&Job { init: inside.init, processes: &pids }, names, scope)?;
     list.add_open(open.paths);
     inventory.by_content = open.by_content;
     if scope == Scope::All {
@@ -105,7 +110,7 @@ fn scan_running(
 /// Reads the image of a frozen job. `identified` are the paths of mapped files that the offer identified.
 pub(crate) fn of_image(
     init: Pid,
-    pids: &[descriptors::Process],
+    pids: &[Process],
     image: &TreeImage,
     node: &NodePaths,
     identified: &HashSet<PathBuf>,
@@ -179,14 +184,14 @@ impl Mounts {
     }
 
     fn mappings(&self, pid: Pid, names: &LinkFinder) -> Vec<FileMapping> {
-        memory::file_mappings(pid, names, &self.memory_devices)
+        checkpoint_memory::file_mappings(pid, names, &self.memory_devices)
     }
 }
 
 /// Collects entries, and translates the paths that processes in nested mount namespaces see.
 struct List<'a> {
     init: Pid,
-    pids: &'a [descriptors::Process],
+    pids: &'a [Process],
     namespaces: &'a Namespaces,
     node: &'a NodePaths,
     paths: JobPaths,
@@ -194,7 +199,7 @@ struct List<'a> {
 }
 
 impl<'a> List<'a> {
-    fn new(init: Pid, pids: &'a [descriptors::Process], namespaces: &'a Namespaces, node: &'a NodePaths) -> List<'a> {
+    fn new(init: Pid, pids: &'a [Process], namespaces: &'a Namespaces, node: &'a NodePaths) -> List<'a> {
         List { init, pids, namespaces, node, paths: JobPaths::default(), files: Vec::new() }
     }
 
@@ -221,7 +226,7 @@ impl<'a> List<'a> {
     }
 
     fn add(&mut self, path: PathBuf, usage: Usage) {
-        self.files.push(HeldFile { path, usage });
+        self.files.push(HeldFile::new(path, usage));
     }
 
     fn add_of(&mut self, process: u32, path: &[u8], usage: Usage) {
@@ -307,7 +312,7 @@ impl<'a> List<'a> {
     }
 
     fn add_bind_mounts(&mut self) {
-        for (path, is_file) in self.namespaces.mounts.iter().flat_map(nested::paths::in_job) {
+        for (path, is_file) in self.namespaces.mounts.iter().flat_map(paths::in_job) {
             let is_device = || {
                 let kind = std::fs::metadata(below_root(self.init, &path)).map(|file| file.file_type());
                 kind.is_ok_and(|kind| kind.is_char_device() || kind.is_block_device())

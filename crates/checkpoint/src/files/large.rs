@@ -10,15 +10,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use checkpoint_descriptors::DELETED;
+use checkpoint_model::image::layout::ObjectKind;
+use checkpoint_model::job::TrackedProcess;
+use checkpoint_model::sparse::is_large;
+use checkpoint_sandbox::files::hard_links::Inode;
+use checkpoint_sandbox::mounts::tmpfs;
+use checkpoint_sandbox::mounts::tmpfs::mounted::OwnTmpfs;
 use sys::memory::vm;
 use sys::{fd, libc};
-
-use crate::descriptors::DELETED;
-use crate::files::hard_links::Inode;
-use crate::files::sparse::is_large;
-use crate::files::tmpfs;
-use crate::files::tmpfs::mounted::OwnTmpfs;
-use crate::memory::{ObjectKind, TrackedProcess};
 
 /// A file to pre-copy.
 pub(crate) struct LargeFile {

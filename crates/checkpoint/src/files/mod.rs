@@ -11,11 +11,11 @@
 //! | `large` | pre-copy of large files that only the job can access |
 //! | [`sparse`] | reads and writes file contents, skipping holes |
 
-pub(crate) mod fingerprint;
-pub(crate) mod hard_links;
-pub(crate) mod held_file;
 pub(crate) mod inventory;
 pub(crate) mod large;
-pub(crate) mod node_paths;
-pub mod sparse;
 pub mod tmpfs;
+
+/// Reads and writes file contents, skipping holes.
+pub mod sparse {
+    pub use checkpoint_model::sparse::Pieces;
+}

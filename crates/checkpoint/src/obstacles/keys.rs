@@ -4,17 +4,16 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::job::REGION_AT;
+use checkpoint_model::obstacles::blocker::Blocker;
+use checkpoint_model::obstacles::cause::Cause;
+use checkpoint_sandbox::freeze;
+use checkpoint_sandbox::view::SandboxView;
 use sys::inject::{Region, SyscallBatch};
 use sys::proc::Task;
 use sys::ptrace::Stopped;
 use sys::{fd, helper_thread, libc};
-
-use crate::error::{Error, Result};
-use crate::memory::REGION_AT;
-use crate::obstacles::blocker::Blocker;
-use crate::obstacles::cause::Cause;
-use crate::process::freeze;
-use crate::sandbox::SandboxView;
 
 /// A line of `/proc/keys`.
 pub(super) struct Key {

@@ -6,15 +6,15 @@
 
 use std::io;
 
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::job::REGION_AT;
+use checkpoint_model::obstacles::blocker::Blocker;
+use checkpoint_model::obstacles::cause::Cause;
+use checkpoint_sandbox::freeze::Frozen;
 use sys::inject::{Region, SyscallBatch};
 use sys::libc;
 use sys::ptrace::{Seized, Stopped};
 
-use crate::error::{Error, Result};
-use crate::memory::REGION_AT;
-use crate::obstacles::blocker::Blocker;
-use crate::obstacles::cause::Cause;
-use crate::process::freeze::Frozen;
 use crate::process::stubs::FIRST_STOP_TIMEOUT;
 
 /// See landlock_restrict_self(2).

@@ -8,15 +8,16 @@ use std::io::{BufRead, BufReader};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
+use checkpoint_memory::may_lose_protection;
+use checkpoint_model::error::Result;
+use checkpoint_model::job::TrackedProcess;
+use checkpoint_sandbox::enter::visit;
+use checkpoint_sandbox::namespaces::settings;
+use checkpoint_sandbox::view::SandboxView;
 use sys::net::netlink::Netlink;
 use sys::{Pid, fd, libc};
 
-use crate::descriptors::namespace::visit;
-use crate::error::Result;
-use crate::memory::{TrackedProcess, may_lose_protection};
-use crate::namespaces::settings;
 use crate::obstacles::keys::{self, Key};
-use crate::sandbox::SandboxView;
 
 /// Mapped files of programs that recognize a child by its start time, and the effect of a new one.
 const START_TIME_USERS: [(&str, &str); 3] = [

@@ -11,21 +11,22 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use checkpoint_memory::vdso;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::VERSION;
+use checkpoint_model::image::layout::{Backing, Layout, ObjectKind};
+use checkpoint_sandbox::files::file_details::{self, Identity, OfferedFile, Role, Storage, modified_ns};
+use checkpoint_sandbox::files::fingerprint;
+use checkpoint_sandbox::files::hard_links::below_root;
+use checkpoint_sandbox::sandbox::Sandbox;
+use checkpoint_sandbox::view::SandboxView;
 use serde_bytes::ByteBuf;
 use sys::Pid;
 
-use crate::error::{Error, Result};
-use crate::files::fingerprint;
-use crate::files::hard_links::below_root;
-use crate::image::VERSION;
-use crate::memory::{Backing, Layout, ObjectKind};
-use crate::preflight::file_details::{self, Identity, OfferedFile, Role, Storage, modified_ns};
 use crate::preflight::machine::{self, Machine};
 use crate::preflight::mismatch::Mismatch;
 use crate::preflight::offer::Offer;
 use crate::process::restore::TIMER_IDS_MAX;
-use crate::process::vdso;
-use crate::sandbox::{Sandbox, SandboxView};
 
 /// The tolerated clock skew between two nodes.
 const CLOCK_SKEW_NS: i64 = 2_000_000_000;

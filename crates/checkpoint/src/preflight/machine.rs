@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use checkpoint_memory::vdso;
 use serde::{Deserialize, Serialize};
 use sys::proc::{Proc, Stat, Task};
-
-use crate::process::vdso;
 
 /// The properties of a node that running programs depend on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -88,7 +88,7 @@ pub enum Mismatch {
         /// Its path.
         path: String,
     },
-    /// A directory isn't on shared storage, but has to be: see [`crate::Usage::HardLink`].
+    /// A directory isn't on shared storage, but has to be: see [`checkpoint_model::held_file::Usage::HardLink`].
     HardLink {
         /// Its path.
         directory: String,

@@ -12,10 +12,8 @@
 //! | `mismatch` | reasons for which the target rejects an offer |
 
 pub(crate) mod admission;
-pub(crate) mod file_details;
-pub(crate) mod libraries;
 pub mod machine;
 pub(crate) mod mismatch;
 pub mod offer;
-pub(crate) mod requirements;
 pub(crate) mod survey;
+pub(crate) mod tmpfs;

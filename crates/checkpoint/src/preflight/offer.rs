@@ -1,23 +1,16 @@
 //! The description of a job that the source sends before copying anything, so that the target can reject it cheaply.
 
+pub use checkpoint_model::clocks::{ClockOffsets, Clocks};
+pub use checkpoint_sandbox::files::requirements::{RequiredFile, WrittenFile};
+
+use checkpoint_sandbox::view::libraries::Library;
 use serde::{Deserialize, Serialize};
-use serde_bytes::ByteBuf;
 use sys::process::XstateComponent;
 
-pub use crate::preflight::file_details::FileDetails;
-use crate::preflight::libraries::Library;
+pub use crate::files::tmpfs::OfferedTmpfs;
 use crate::preflight::machine::Machine;
 
-/// Clock readings inside the job's time namespace, in nanoseconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Clocks {
-    /// CLOCK_MONOTONIC.
-    pub monotonic_ns: i64,
-    /// CLOCK_BOOTTIME.
-    pub boottime_ns: i64,
-    /// CLOCK_REALTIME.
-    pub realtime_ns: i64,
-}
+pub use checkpoint_sandbox::files::file_details::FileDetails;
 
 /// A summary of one process, for display.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +66,7 @@ pub struct Offer {
     /// The processes' executables. Each must exist on the target, though its version may differ.
     #[serde(default)]
     pub programs: Vec<String>,
-    /// The offsets of the XSAVE components in [`crate::image::ThreadImage::xstate`].
+    /// The offsets of the XSAVE components in [`checkpoint_model::image::ThreadImage::xstate`].
     #[serde(default)]
     pub xstate_components: Vec<XstateComponent>,
     /// Whether the C library saves registers with XSAVE, into a buffer sized for the source's CPU.
@@ -89,14 +82,14 @@ pub struct Offer {
     /// [`crate::Source::share_memory`].
     #[serde(default)]
     pub shares_memory: bool,
-    /// The version of the upcoming image ([`crate::image::VERSION`]). The first release sends 0; every release reads
+    /// The version of the upcoming image ([`checkpoint_model::image::VERSION`]). The first release sends 0; every release reads
     /// its images.
     #[serde(default)]
     pub image_version: u32,
     /// More about the job's files.
     #[serde(default)]
     pub file_details: FileDetails,
-    /// The job's [`crate::Mount::tmpfs`]; the target's sandbox needs the same.
+    /// The job's [`checkpoint_sandbox::mounts::Mount::tmpfs`]; the target's sandbox needs the same.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tmpfs: Vec<OfferedTmpfs>,
 }
@@ -156,74 +149,5 @@ impl Offer {
         // Unknown fields are skipped recursively, so a peer must not control the depth.
         deserializer.set_max_depth(96);
         Offer::deserialize(&mut deserializer).map_err(serde::de::Error::custom)
-    }
-}
-
-/// A tmpfs whose contents migrate with the job.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct OfferedTmpfs {
-    /// Its mount point in the job.
-    pub place: ByteBuf,
-    /// `(major, minor)` of its device at the source.
-    pub device: (u32, u32),
-    /// The lowest inode numbers of its regular files, ascending.
-    pub inodes: Vec<u64>,
-}
-
-/// A file that must be the same at the target.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct RequiredFile {
-    /// Path in the job's mount namespace.
-    pub path: String,
-    /// Size in bytes.
-    pub size: u64,
-    /// The modification time, in nanoseconds since the epoch.
-    pub modified_ns: i64,
-    /// A hash of the contents; 0 if only the size is known.
-    #[serde(default)]
-    pub content: u64,
-    /// The file is only memory-mapped, so its pages can be transferred if the target lacks an identical file.
-    #[serde(default)]
-    pub can_travel: bool,
-}
-
-/// A file that the job writes to, and that therefore can't be identified by its size or contents.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct WrittenFile {
-    /// Path in the job's mount namespace.
-    pub path: String,
-    /// Its inode number, which is the same on all machines with a shared file system.
-    pub inode: u64,
-    /// Size in bytes.
-    pub size: u64,
-    /// The modification time, in nanoseconds since the epoch.
-    pub modified_ns: i64,
-    /// The job only appends to it, as to a log, and never sees what others write.
-    pub is_log: bool,
-    /// For a checkpoint, the time at which the job stopped, in nanoseconds since the epoch. The file must be unmodified
-    /// since.
-    #[serde(default)]
-    pub stopped_ns: Option<i64>,
-}
-
-/// The offsets of the job's time namespace from the node's clocks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClockOffsets {
-    /// Added to CLOCK_MONOTONIC, in nanoseconds.
-    pub monotonic_ns: i64,
-    /// Added to CLOCK_BOOTTIME, in nanoseconds.
-    pub boottime_ns: i64,
-}
-
-impl ClockOffsets {
-    /// Computes offsets with which the job's clocks continue from readings just taken on another node.
-    ///
-    /// The caller should add the possible transfer delay to the readings: a clock may jump forward, but never back.
-    pub fn continuing(clocks: Clocks) -> ClockOffsets {
-        ClockOffsets {
-            monotonic_ns: clocks.monotonic_ns - sys::process::clock_ns(sys::libc::CLOCK_MONOTONIC),
-            boottime_ns: clocks.boottime_ns - sys::process::clock_ns(sys::libc::CLOCK_BOOTTIME),
-        }
     }
 }

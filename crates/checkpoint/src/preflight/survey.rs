@@ -1,122 +1,43 @@
 //! Inspects a running job on the source, to find obstacles and to build the offer.
 
 use std::cell::OnceCell;
-use std::cmp::Ordering;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::os::unix::ffi::OsStrExt;
 
+use checkpoint_descriptors::job::{Job, Process};
+use checkpoint_memory::vdso::{self, VdsoRanges};
+use checkpoint_model::clocks::Clocks;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::external::External;
+use checkpoint_model::image::{VERSION_SIXTH, namespaces};
+use checkpoint_model::job::{INIT, TrackedProcess};
+use checkpoint_model::obstacles::blocker::Blocker;
+use checkpoint_model::obstacles::cause::{Cause, SharedResource};
+use checkpoint_sandbox::enter::KINDS;
+use checkpoint_sandbox::files::file_details::FileDetails;
+use checkpoint_sandbox::mounts::tmpfs;
+use checkpoint_sandbox::namespaces::files;
+use checkpoint_sandbox::namespaces::network::{self, JOB_INTERFACES};
+use checkpoint_sandbox::namespaces::scan::{self, Scanner};
+use checkpoint_sandbox::sysv;
+use checkpoint_sandbox::view::SandboxView;
 use sys::fd::{self, Compare};
 use sys::memory::vm;
 use sys::proc::{Stat, Status, Task};
 use sys::{Pid, libc};
 
-use crate::descriptors;
-use crate::error::{Error, Result};
-use crate::external::External;
-use crate::files::tmpfs;
-use crate::image::VERSION_SIXTH;
-use crate::memory::{self, TrackedProcess};
-use crate::namespaces::nested;
-use crate::namespaces::nested::scan::Scanner;
-use crate::namespaces::unshared::{self, ThreadNamespaces};
-use crate::obstacles::blocker::Blocker;
-use crate::obstacles::cause::{Cause, SharedResource};
-use crate::obstacles::network::{self, JOB_INTERFACES};
-use crate::parallel;
+use crate::files::tmpfs::dump;
 use crate::preflight::machine::{self, Machine};
-use crate::preflight::offer::{Clocks, FileDetails, Offer, ProcessSummary};
+use crate::preflight::offer::{Offer, ProcessSummary};
 use crate::process::lineage::Lineage;
-use crate::process::vdso::{self, VdsoRanges};
-use crate::sandbox::{INIT, SandboxView};
-use crate::sysv;
-use crate::terminals;
-
-impl SandboxView {
-    /// Lists the live processes that have their own address space, parents first.
-    pub fn living(&self) -> Result<Vec<TrackedProcess>> {
-        let look = |&process: &u32| {
-            let stat = self.proc.stat(Task::Process(process)).ok()?;
-            let pid = self.pids.outside(self.living_thread(process, &stat)?).ok()?;
-            let terminal = terminals::number(&stat);
-            Some(TrackedProcess { process, parent: stat.parent, session: stat.session, terminal, pid })
-        };
-        let mut living: Vec<_> = parallel::map(&self.processes()?, look).into_iter().flatten().collect();
-        // A child of vfork borrows its parent's memory until it executes a program.
-        let pids: HashMap<u32, Pid> = living.iter().map(|p| (p.process, p.pid)).collect();
-        living.retain(|process| pids.get(&process.parent).is_none_or(|parent| !share_memory(*parent, process.pid)));
-        // A container's PID namespace is created with its PID 1.
-        let mains = self.container_mains(living.iter().map(|process| (process.process, process.parent)));
-        living.sort_by_key(|process| mains.contains_key(&process.process));
-        sort_parents_first(&mut living, |process| (process.process, process.parent));
-        Ok(living)
-    }
-
-    /// Of these processes with their parents, the children of init that have entered a container, each with that
-    /// container's PID 1.
-    pub fn container_mains(&self, processes: impl Iterator<Item = (u32, u32)>) -> HashMap<u32, u32> {
-        let children = Vec::from_iter(processes.filter(|(_, parent)| *parent == INIT).map(|(process, _)| process));
-        if children.len() < 2 || !self.containers.have_images() {
-            return HashMap::new();
-        }
-        let namespace = |process: u32| self.proc.namespace(Task::Process(process), "pid").ok();
-        let is_main =
-            |process: &u32| self.proc.status(Task::Process(*process)).is_ok_and(|it| matches!(it.numbers[..], [_, 1]));
-        let (mains, others): (Vec<_>, Vec<_>) = children.into_iter().partition(is_main);
-        let main_of = |process| mains.iter().copied().find(|main| namespace(*main) == namespace(process));
-        others.into_iter().filter_map(|process| Some((process, main_of(process)?))).collect()
-    }
-}
-
-impl SandboxView {
-    /// The thread whose /proc entries represent the process: the main thread, or another one if that has exited. `None`
-    /// for a zombie.
-    pub fn living_thread(&self, process: u32, stat: &Stat) -> Option<u32> {
-        if !stat.is_zombie() {
-            return Some(process);
-        }
-        if stat.threads < 2 {
-            return None;
-        }
-        let runs = |thread: &u32| self.proc.stat(Task::Thread(process, *thread)).is_ok_and(|stat| !stat.is_zombie());
-        self.proc.threads(process).ok()?.into_iter().find(runs)
-    }
-}
-
-fn share_memory(one: Pid, other: Pid) -> bool {
-    matches!(fd::kcmp(Compare::Memory, (one, 0), (other, 0)), Ok(Ordering::Equal))
-}
-
-/// Sorts parents before their children. `numbers` returns an item's PID and its parent's.
-pub(crate) fn sort_parents_first<T>(items: &mut Vec<T>, numbers: impl Fn(&T) -> (u32, u32)) {
-    let mut rest: Vec<T> = std::mem::take(items);
-    let all: HashSet<u32> = rest.iter().map(|item| numbers(item).0).collect();
-    let mut placed: HashSet<u32> = HashSet::new();
-    while !rest.is_empty() {
-        let before = rest.len();
-        let mut later = Vec::new();
-        for item in rest {
-            let (number, parent) = numbers(&item);
-            if !all.contains(&parent) || placed.contains(&parent) || number == parent {
-                placed.insert(number);
-                items.push(item);
-            } else {
-                later.push(item);
-            }
-        }
-        rest = later;
-        if rest.len() == before {
-            // A cycle can't occur in a real process tree; keep the order rather than loop forever.
-            items.append(&mut rest);
-        }
-    }
-}
+use crate::process::unshared::{self, ThreadNamespaces};
 
 /// Finds all obstacles to migrating these processes.
 pub(crate) fn blockers(
     inside: &SandboxView,
     processes: &[TrackedProcess],
     external: &dyn External,
-    connections: &descriptors::NodeConnections,
+    connections: &checkpoint_descriptors::NodeConnections,
 ) -> Result<Vec<Blocker>> {
     let mut reasons = Vec::new();
     for process in inside.processes()? {
@@ -146,7 +67,7 @@ pub(crate) fn blockers(
             // Examining that many mappings would take seconds.
             continue;
         }
-        reasons.extend(memory::blockers(process.process, process.pid).unwrap_or_default());
+        reasons.extend(checkpoint_memory::blockers(process.process, process.pid).unwrap_or_default());
     }
     reasons.extend(inside.initial_mounts.obstacles(inside.init));
     let added = network::find(inside.init, &JOB_INTERFACES)
@@ -154,11 +75,10 @@ pub(crate) fn blockers(
     reasons.extend(added.into_iter().map(|cause| Blocker::new(INIT, "network", cause)));
     reasons.extend(check_nested(inside, processes)?);
     reasons.extend(sysv::obstacles(inside.init)?);
-    reasons.extend(tmpfs::dump::obstacles(inside.init, processes)?);
-    let listed: Vec<descriptors::Process> =
-        processes.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
-    let job = descriptors::Job { init: inside.init, processes: &listed };
-    reasons.extend(descriptors::blockers(&job, external, connections)?);
+    reasons.extend(dump::obstacles(inside.init, processes)?);
+    let listed: Vec<Process> = processes.iter().map(|p| Process { process: p.process, pid: p.pid }).collect();
+    let job = Job { init: inside.init, processes: &listed };
+    reasons.extend(checkpoint_descriptors::blockers(&job, external, connections)?);
     Ok(reasons)
 }
 
@@ -166,7 +86,7 @@ pub(crate) fn blockers(
 fn check_nested(inside: &SandboxView, processes: &[TrackedProcess]) -> Result<Vec<Blocker>> {
     let failed = |error| Error::system("inspecting nested namespaces", error);
     let found = Scanner::default().scan(inside).map_err(failed)?;
-    let mut reasons = nested::scan::obstacles(&found);
+    let mut reasons = scan::obstacles(&found);
     for member in found.members.iter().filter(|member| member.users != 0 && member.children.is_some_and(|own| own != 0))
     {
         if inside.proc.threads(member.process).is_ok_and(|threads| threads.len() > 1) {
@@ -183,7 +103,7 @@ fn check_nested(inside: &SandboxView, processes: &[TrackedProcess]) -> Result<Ve
         mapped.get_or_init(mappings).contains(&(device, inode))
     };
     // Errors are ignored: a file that disappears during the scan is no obstacle.
-    reasons.extend(nested::files::obstacles(&found, &pid_of, &is_mapped).unwrap_or_default());
+    reasons.extend(files::obstacles(&found, &pid_of, &is_mapped).unwrap_or_default());
     Ok(reasons)
 }
 
@@ -240,7 +160,7 @@ fn check_process(inside: &SandboxView, process: u32, status: &Status, obstacle: 
     if inside.proc.link(task, "cwd").is_err_and(|error| error.raw_os_error() == Some(sys::libc::ENAMETOOLONG)) {
         obstacle("working directory", Cause::WorkingDirectoryTooLong);
     }
-    for (name, _) in descriptors::namespace::KINDS {
+    for (name, _) in KINDS {
         if let Some(why) = unshared::obstacle(inside, process, name) {
             obstacle("process", why);
         }
@@ -291,9 +211,8 @@ fn check_sharing(inside: &SandboxView, processes: &[TrackedProcess], reasons: &m
     for (kind, what) in
         [(Compare::Table, SharedResource::Descriptors), (Compare::Directories, SharedResource::WorkingDirectory)]
     {
-        let listed: Vec<descriptors::Process> =
-            processes.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
-        for group in descriptors::sharing(kind, &listed).unwrap_or_default() {
+        let listed: Vec<Process> = processes.iter().map(|p| Process { process: p.process, pid: p.pid }).collect();
+        for group in checkpoint_descriptors::sharing(kind, &listed).unwrap_or_default() {
             if let [first, others @ ..] = group.as_slice() {
                 others.iter().for_each(|other| shares(other.process, what, first.process));
             }

@@ -8,6 +8,12 @@
 use std::collections::{HashMap, HashSet};
 use std::os::fd::RawFd;
 
+use checkpoint_descriptors::Preview;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::namespaces::Namespaces;
+use checkpoint_model::image::{Credentials, LiveProcess, ProcessState, TreeImage};
+use checkpoint_model::job::TrackedProcess;
+use checkpoint_sandbox::view::SandboxView;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::inject::{self, SyscallBatch};
@@ -16,15 +22,9 @@ use sys::proc::Task;
 use sys::process::PidNamespace;
 use sys::ptrace::Stopped;
 
-use crate::descriptors::{self, Preview};
-use crate::error::{Error, Result};
-use crate::image::{Credentials, LiveProcess, ProcessState, TreeImage};
-use crate::memory::TrackedProcess;
-use crate::namespaces::nested::Namespaces;
 use crate::process::restore;
 use crate::process::state::memory_barriers;
 use crate::process::stubs::{EarlyThreads, Stub, Stubs};
-use crate::sandbox::SandboxView;
 
 /// The largest fd table that is preallocated. A larger one grows during the pause.
 const DESCRIPTORS_MAX: RawFd = 1 << 20;
@@ -67,7 +67,7 @@ pub(crate) fn preview(inside: &SandboxView, processes: &[TrackedProcess]) -> Vec
             Some((number, own.numbers.get(1..)?.to_vec()))
         };
         let inner_numbers = numbers.iter().filter(|_| status.numbers.len() > 1).filter_map(inner).collect();
-        let descriptors = descriptors::table_size(process.pid).unwrap_or_default();
+        let descriptors = checkpoint_descriptors::table_size(process.pid).unwrap_or_default();
         (status.seccomp_filters == inherited).then_some(ThreadsPreview {
             numbers,
             inner_numbers,

@@ -9,15 +9,15 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::ProcessImage;
+use checkpoint_model::image::descriptors::{ExitedPidfd, ExitedProcFile, Kind, TreeDescriptors};
+use checkpoint_model::job::INIT;
+use checkpoint_sandbox::enter;
 use sys::{fd, libc};
 
-use crate::descriptors::image::{ExitedPidfd, ExitedProcFile, Kind};
-use crate::descriptors::{self, TreeDescriptors};
-use crate::error::{Error, Result};
-use crate::image::ProcessImage;
 use crate::process::restore;
 use crate::process::stubs::Stubs;
-use crate::sandbox::INIT;
 
 /// Open files by their index in the image.
 type Opened = HashMap<usize, OwnedFd>;
@@ -32,8 +32,10 @@ pub(crate) fn open(image: &TreeDescriptors, processes: &[ProcessImage], stubs: &
     for (index, file) in image.files.iter().enumerate() {
         let (group, path) = match &file.kind {
             Kind::EndedProcess => (pidfds.entry((0, None)).or_default(), &[][..]),
-            Kind::ExitedPidfd(ExitedPidfd { inode, status }) => (pidfds.entry((*inode, *status)).or_default(), &[][..]),
-            Kind::ExitedProcFile(ExitedProcFile { process, thread, path }) => {
+            Kind::ExitedPidfd(ExitedPidfd { inode, status, .. }) => {
+                (pidfds.entry((*inode, *status)).or_default(), &[][..])
+            }
+            Kind::ExitedProcFile(ExitedProcFile { process, thread, path, .. }) => {
                 (proc_files.entry((*process, *thread)).or_default(), path.as_slice())
             }
             _ => continue,
@@ -95,10 +97,10 @@ fn open_proc_files(
     };
     let open = |&(index, flags, path): &Wanted<'_>| {
         let path = [directory.as_bytes(), path].concat();
-        let file = fd::open_at(None, OsStr::from_bytes(&path), descriptors::open_flags(flags), 0)?;
+        let file = fd::open_at(None, OsStr::from_bytes(&path), checkpoint_descriptors::open_flags(flags), 0)?;
         Ok((index, file))
     };
-    let opened = descriptors::namespace::enter(stubs.inside.init, || files.iter().map(open).collect());
+    let opened = enter::enter(stubs.inside.init, || files.iter().map(open).collect());
     let opened = opened.map_err(|error| Error::system(format!("reopening a file in {directory}"), error))?;
     stubs.get(host)?.end_threads(|thread| Some(thread) != temporary)?;
     if !is_usable {

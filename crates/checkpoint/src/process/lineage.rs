@@ -3,14 +3,15 @@
 
 use std::collections::HashSet;
 
+use checkpoint_model::error::Result;
+use checkpoint_model::image::layout::Zombie;
+use checkpoint_model::job::TrackedProcess;
+use checkpoint_model::obstacles::blocker::Blocker;
+use checkpoint_model::obstacles::cause::Cause;
+use checkpoint_sandbox::view::SandboxView;
 use sys::proc::Task;
 
-use crate::error::Result;
-use crate::memory::{TrackedProcess, Zombie};
-use crate::obstacles::blocker::Blocker;
-use crate::obstacles::cause::Cause;
 use crate::process::fork_order::{self, TreeEntry};
-use crate::sandbox::SandboxView;
 
 /// The process tree at one moment.
 pub(crate) struct Lineage {
@@ -26,7 +27,7 @@ impl Lineage {
         let zombie = |process: u32| {
             let stat = inside.proc.stat(Task::Process(process)).ok()?;
             // A process that is being reaped reports session 0.
-            let zombie = Zombie { process, parent: stat.parent, session: stat.session, exit_signal: stat.exit_signal };
+            let zombie = Zombie::new(process, stat.parent, stat.session, stat.exit_signal);
             (stat.is_zombie() && stat.parent != 0 && stat.session != 0).then_some(zombie)
         };
         let others = inside.processes()?.into_iter().filter(|process| !known.contains(process));

@@ -18,20 +18,14 @@
 //! | `vdso_proxy` | redirects calls from the source kernel's vDSO to the target's |
 //! | [`state`] | kinds of kernel state that need special handling |
 
-pub(crate) mod deadline;
 pub(crate) mod dump;
 pub(crate) mod early_threads;
-pub(crate) mod exec_guard;
 pub(crate) mod exited;
 pub(crate) mod fork_order;
-pub(crate) mod freeze;
-pub(crate) mod interruption;
 pub(crate) mod lineage;
 pub(crate) mod restore;
 pub(crate) mod sleepers;
 pub mod state;
 pub(crate) mod stubs;
-pub(crate) mod tracers;
-pub(crate) mod vdso;
-pub(crate) mod vdso_proxy;
-pub(crate) mod watched;
+pub(crate) mod terminals;
+pub(crate) mod unshared;

@@ -6,17 +6,18 @@ use std::os::fd::OwnedFd;
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
+use checkpoint_memory::StopProcess;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::job::{REGION_AT, TrackedProcess};
+use checkpoint_sandbox::freeze::{self, Frozen};
+use checkpoint_sandbox::view::SandboxView;
 use sys::inject::Region;
 use sys::libc;
 use sys::proc::Task;
 use sys::ptrace::back_off;
 
 use super::userfaultfd;
-use crate::error::{Error, Result};
-use crate::memory::{REGION_AT, StopProcess, TrackedProcess};
 use crate::process::dump::IdleProcesses;
-use crate::process::freeze::{self, Frozen};
-use crate::sandbox::SandboxView;
 use crate::throttle::Throttle;
 use crate::throttle::hold::Hold;
 
@@ -50,7 +51,7 @@ impl BriefStops {
             .awaiting_reads(move |process| waits.await_reads(process).map_err(io::Error::other))
     }
 
-    /// See [`crate::memory::Inject`].
+    /// See [`checkpoint_memory::Inject`].
     pub fn inject(&self, process: TrackedProcess) -> io::Result<Option<OwnedFd>> {
         let stop = self.stop(process.process).map_err(io::Error::other)?;
         let all = &mut stop.borrow_mut();

@@ -1,10 +1,10 @@
 //! Measures a running job, so that its migration can be predicted. A process that exits meanwhile counts as empty.
 
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::job::TrackedProcess;
 use sys::proc::Task;
 
 use super::Source;
-use crate::error::{Error, Result};
-use crate::memory::TrackedProcess;
 
 /// The numbers of the objects that a dump handles one by one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

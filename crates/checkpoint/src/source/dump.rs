@@ -4,34 +4,37 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use checkpoint_descriptors::job::{Job, Process, SyscallInjector};
+use checkpoint_memory::sink::MemorySink;
+use checkpoint_memory::vdso::VdsoRanges;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::exit_status::Root;
+use checkpoint_model::external::External;
+use checkpoint_model::image::descriptors::TreeDescriptors;
+use checkpoint_model::image::layout::Layout;
+use checkpoint_model::image::namespaces::{self, Namespaces};
+use checkpoint_model::image::{ProcessImage, ProcessState, TreeImage, VERSION};
+use checkpoint_model::job::TrackedProcess;
+use checkpoint_model::obstacles::blocker::Blocker;
+use checkpoint_model::obstacles::cause::Cause;
+use checkpoint_model::parallel;
+use checkpoint_sandbox::freeze::Frozen;
+use checkpoint_sandbox::mounts::tmpfs;
+use checkpoint_sandbox::namespaces::{files, scan};
+use checkpoint_sandbox::threads::security_labels::Labels;
+use checkpoint_sandbox::{sysv, view};
 use sys::inject::SyscallBatch;
 use sys::libc;
 use sys::proc::Task;
 
 use super::frozen::{SourceInjector, install_regions, query_all};
 use super::{Source, WithCloneAttributes};
-use crate::descriptors::{self, SyscallInjector, TreeDescriptors};
-use crate::error::{Error, Result};
-use crate::external::External;
-use crate::files::tmpfs;
-use crate::image::{ProcessImage, ProcessState, TreeImage, VERSION};
 use crate::image_extension::Extension;
-use crate::init::protocol::Root;
-use crate::memory::{Layout, MemorySink, TrackedProcess};
-use crate::namespaces::nested::{self, Namespaces};
-use crate::namespaces::unshared;
-use crate::obstacles::blocker::Blocker;
-use crate::obstacles::cause::Cause;
-use crate::parallel;
 use crate::preflight::survey;
 use crate::process::dump::{self, Reader};
-use crate::process::freeze::Frozen;
-use crate::process::state::posix_timers;
 use crate::process::state::seccomp::Filters;
-use crate::process::state::security_labels::Labels;
-use crate::process::state::semaphore_undo;
-use crate::process::vdso::VdsoRanges;
-use crate::sysv;
+use crate::process::state::{posix_timers, semaphore_undo};
+use crate::process::unshared;
 
 /// The limit for single-stepping a thread out of the vDSO. Reading the clock takes about 50 steps of 3 µs each.
 const VDSO_STEPS_MAX: u32 = 2000;
@@ -71,7 +74,7 @@ impl Source {
         let zombies = self.note_lineage(&living)?;
         let namespaces =
             self.scanner.scan(&self.inside).map_err(|error| Error::system("inspecting nested namespaces", error))?;
-        self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
+        self.tracker.know_memory_devices(scan::memory_devices(&namespaces));
         let proc = &self.inside.proc;
         let exit_signal =
             |next: &TrackedProcess| Some((next.process, proc.stat(Task::Process(next.process)).ok()?.exit_signal));
@@ -137,24 +140,24 @@ impl Source {
         }
         let mut by_pid: BTreeMap<_, _> = self.frozen.iter_mut().map(|held| (held.frozen.process, held)).collect();
         let facts = reader.facts(self.unchanged.clone(), self.spares.pop().unwrap_or_default())?;
-        let processes: Vec<descriptors::Process> =
-            living.iter().map(|p| descriptors::Process { process: p.process, pid: p.pid }).collect();
-        let job = descriptors::Job { init: self.inside.init, processes: &processes };
+        let processes: Vec<Process> = living.iter().map(|p| Process { process: p.process, pid: p.pid }).collect();
+        let job = Job { init: self.inside.init, processes: &processes };
         let (settings, init) = (Arc::clone(&self.settings), self.inside.init);
         let settings = self.spares.pop().unwrap_or_default().call(move || settings.changes(init));
         let settings = settings.map_err(|error| Error::system("starting a thread for the dump", error))?;
         let batches = &mut SourceInjector(&mut by_pid);
-        let known = descriptors::Known {
+        let known = checkpoint_descriptors::Known {
             queues: self.queue_directory.as_ref(),
             names: self.files.names.clone(),
             connections: Some(&self.connections),
             deadline: self.deadline,
             incremental: self.incremental.as_mut(),
         };
-        let mut descriptors = descriptors::dump_for(&job, external, layout, &mut self.epolls, batches, known, true)?;
-        descriptors::adjust_timer_clocks(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
+        let mut descriptors =
+            checkpoint_descriptors::dump_for(&job, external, layout, &mut self.epolls, batches, known, true)?;
+        checkpoint_descriptors::adjust_timer_clocks(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
 
-        self.names = descriptors::names_for_the_move(&descriptors);
+        self.names = checkpoint_descriptors::names_for_the_move(&descriptors);
         let (host, mut settings, network) = match settings.recv() {
             Ok(settings) => settings?,
             Err(_) => return Err(Error::Image("the thread that reads namespace settings panicked".into())),
@@ -162,11 +165,11 @@ impl Source {
         self.deadline.check()?;
         let system_v = sysv::dump(self.inside.init)?;
         self.early_files.forget(&self.tracker.objects());
-        let (shm, tmpfs) = tmpfs::dump::dump(&self.tmpfs, layout, &self.early_files, self.deadline)?;
+        let (shm, tmpfs) = crate::files::tmpfs::dump::dump(&self.tmpfs, layout, &self.early_files, self.deadline)?;
         let pid_of = |process: u32| {
             processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid)
         };
-        let memory_files = nested::files::dump(&layout.namespaces, layout, &pid_of, self.deadline)
+        let memory_files = files::dump(&layout.namespaces, layout, &pid_of, self.deadline)
             .map_err(|error| Error::system("reading tmpfs files", error))?;
         self.deadline.check()?;
         let init = self.inside.proc.status(Task::Process(1));
@@ -244,9 +247,9 @@ impl Source {
             let (pids, sets) = ((pid, self.inside.init), (&system_v, namespaces.as_slice()));
             adjustments.extend(semaphore_undo::dump(image, pids, sets, &mut SourceInjector(&mut by_pid))?);
         }
-        let sockets = self.incremental.as_ref().and_then(descriptors::Incremental::difference);
+        let sockets = self.incremental.as_ref().and_then(checkpoint_descriptors::Incremental::difference);
         Extension { profiles, adjustments, unchanged_threads, sockets, readiness: None }.store(&mut settings)?;
-        survey::sort_parents_first(&mut images, |image| (image.process, image.parent));
+        view::sort_parents_first(&mut images, |image| (image.process, image.parent));
         // Queried last: a main process that init hasn't reaped by now is certain to be in `images`.
         let (root, root_exit) = match self.control.first()? {
             Root::Runs(root) => (u32::try_from(root).map_err(|_| Error::Gone)?, None),
@@ -255,7 +258,7 @@ impl Source {
         self.deadline.check()?;
         self.unaccepted.take(&mut descriptors, &job)?;
         // Release file locks now: the target acquires them before the source learns of the commit.
-        self.locks = descriptors::held_locks(&descriptors);
+        self.locks = checkpoint_descriptors::held_locks(&descriptors);
         for lock in &self.locks {
             if let Err(error) = lock.release(&mut SourceInjector(&mut by_pid)) {
                 tracing::error!(%error, ?lock, "failed to release a file lock of the job");
@@ -290,7 +293,7 @@ impl Source {
 
     /// Reverts the dump's side effects: temporary links, dequeued connections, timers and file locks.
     pub(super) fn undo_dump(&mut self) {
-        if let Err(error) = descriptors::remove_names(self.inside.init, &std::mem::take(&mut self.names)) {
+        if let Err(error) = checkpoint_descriptors::remove_names(self.inside.init, &std::mem::take(&mut self.names)) {
             tracing::warn!(%error, "failed to remove a temporary hard link");
         }
         let locks = std::mem::take(&mut self.locks);

@@ -5,24 +5,26 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use checkpoint_descriptors::held_paths::Scope;
+use checkpoint_descriptors::job::Process;
+use checkpoint_memory::FileMapping;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::held_file::{HeldFile, Usage};
+use checkpoint_model::image::layout::MappedFile;
+use checkpoint_model::image::{TreeImage, VERSION_COPIED_FILES};
+use checkpoint_model::job::{INIT, TrackedProcess};
+use checkpoint_model::obstacles::blocker::Blocker;
+use checkpoint_model::obstacles::cause::{Cause, UnsupportedMemory};
+use checkpoint_sandbox::files::file_details::Settled;
+use checkpoint_sandbox::files::hard_links::LinkFinder;
+use checkpoint_sandbox::files::node_paths::NodePaths;
+use checkpoint_sandbox::files::requirements::Requirements;
 use serde_bytes::ByteBuf;
 use sys::Pid;
 
 use super::Source;
-use crate::descriptors::{self, held_paths::Scope};
-use crate::error::{Error, Result};
-use crate::files::hard_links::LinkFinder;
-use crate::files::held_file::{HeldFile, Usage};
 use crate::files::inventory::{self, Inventory};
-use crate::files::node_paths::NodePaths;
-use crate::image::{TreeImage, VERSION_COPIED_FILES};
-use crate::memory::{FileMapping, MappedFile, TrackedProcess};
-use crate::obstacles::blocker::Blocker;
-use crate::obstacles::cause::{Cause, UnsupportedMemory};
-use crate::preflight::file_details::Settled;
 use crate::preflight::offer::Offer;
-use crate::preflight::requirements::Requirements;
-use crate::sandbox::INIT;
 
 type IsSettled = Box<dyn Fn(&Path) -> bool + Send>;
 
@@ -101,7 +103,7 @@ impl Source {
             }
         };
         let frozen = self.frozen.iter().map(|held| &held.frozen);
-        let pids: Vec<_> = frozen.map(|own| descriptors::Process { process: own.process, pid: own.pid }).collect();
+        let pids: Vec<_> = frozen.map(|own| Process { process: own.process, pid: own.pid }).collect();
         Ok(inventory::of_image(self.inside.init, &pids, image, node, &self.files.identified))
     }
 

@@ -5,15 +5,15 @@ use std::io;
 use std::os::fd::{BorrowedFd, RawFd};
 use std::sync::mpsc::Receiver;
 
+use checkpoint_descriptors::job::SyscallInjector;
+use checkpoint_model::deadline::Deadline;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::job::REGION_AT;
+use checkpoint_sandbox::freeze::Frozen;
 use sys::inject::{Region, Results, SyscallBatch};
 use sys::libc;
 
-use crate::descriptors::SyscallInjector;
-use crate::error::{Error, Result};
-use crate::memory::REGION_AT;
-use crate::process::deadline::Deadline;
 use crate::process::dump::{PendingQuery, ProcessInfo, QueryResults, Unchanged};
-use crate::process::freeze::Frozen;
 use crate::process::state::robust_futexes;
 
 /// A frozen process and its injection region, which must be unmapped before the process resumes.

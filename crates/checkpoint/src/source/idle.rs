@@ -1,17 +1,19 @@
 //! Sends idle state before the pause: see [`crate::process::sleepers`], [`IdleProcesses`] and
-//! [`crate::descriptors::baseline`].
+//! [`checkpoint_descriptors::baseline`].
+
+use checkpoint_descriptors::Preview;
+use checkpoint_descriptors::job::Process;
+use checkpoint_descriptors::readiness::Unannounced;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::TreeImage;
+use checkpoint_sandbox::freeze;
+use checkpoint_sandbox::view::SandboxView;
 
 use super::Source;
-use crate::descriptors::readiness::Unannounced;
-use crate::descriptors::{Preview, Process};
-use crate::error::{Error, Result};
-use crate::image::TreeImage;
 use crate::image_extension::Extension;
 use crate::process::dump::IdleProcesses;
-use crate::process::freeze;
 use crate::process::restore::signal_actions::EarlyActions;
 use crate::process::sleepers::Sleepers;
-use crate::sandbox::SandboxView;
 
 const SOCKETS_PER_MESSAGE: usize = 4096;
 /// With fewer processes, the pause gains too little to trace the node's system calls for it.

@@ -21,41 +21,47 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use checkpoint_descriptors::job::{Job, Process};
+use checkpoint_descriptors::pending_accept::PendingAcceptCheck;
+use checkpoint_descriptors::unaccepted::Taken;
+use checkpoint_descriptors::{Preview, QueueDirectory};
+use checkpoint_memory::sink::{MemoryChunk, MemorySink, RoundStats};
+use checkpoint_memory::{Tracker, UnreadBatch};
+use checkpoint_model::clocks::Clocks;
+use checkpoint_model::deadline::Deadline;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::external::External;
+use checkpoint_model::image::layout::{Layout, Zombie};
+use checkpoint_model::image::namespaces::{self, Namespaces};
+use checkpoint_model::image::{PosixTimer, VERSION_EXTENDED, VERSION_SEVENTH};
+use checkpoint_model::job::TrackedProcess;
+use checkpoint_model::obstacles::blocker::{self, Blocker};
+use checkpoint_model::obstacles::move_obstacle::MoveObstacle;
+use checkpoint_model::ranges::SpanSet;
+use checkpoint_sandbox::freeze;
+use checkpoint_sandbox::mounts::tmpfs;
+use checkpoint_sandbox::namespaces::scan::{self, Scanner};
+use checkpoint_sandbox::namespaces::settings::Settings;
+use checkpoint_sandbox::sandbox::{Control, Sandbox};
+use checkpoint_sandbox::threads::security_labels::Labels;
+use checkpoint_sandbox::view::SandboxView;
 use rustc_hash::{FxHashMap, FxHashSet};
 use sys::helper_thread::Spare;
 use sys::libc;
 use sys::proc::Task;
 
-use crate::descriptors::pending_accept::PendingAcceptCheck;
-use crate::descriptors::unaccepted::Taken;
-use crate::descriptors::{self, Preview, QueueDirectory};
-use crate::error::{Error, Result};
-use crate::external::External;
 use crate::files::large::{self, LargeFile};
-use crate::files::tmpfs;
-use crate::image::{PosixTimer, VERSION_EXTENDED, VERSION_SEVENTH};
-use crate::memory::{
-    Layout, MemoryChunk, MemorySink, RoundStats, SpanSet, TrackedProcess, Tracker, UnreadBatch, Zombie,
-};
-use crate::namespaces::nested::scan::Scanner;
-use crate::namespaces::nested::{self, Namespaces};
-use crate::namespaces::settings::Settings;
-use crate::obstacles::blocker::{self, Blocker};
-use crate::obstacles::move_obstacle::MoveObstacle;
+use crate::files::tmpfs::early::Sent;
 use crate::obstacles::{keys, landlock, warnings};
 use crate::pause_heap::ItemCounts;
-use crate::preflight::offer::{Clocks, Offer};
+use crate::preflight::offer::Offer;
 use crate::preflight::survey;
-use crate::process::deadline::Deadline;
 use crate::process::dump::{StatusFiles, Unchanged};
 use crate::process::early_threads;
-use crate::process::freeze;
 use crate::process::lineage::Lineage;
 use crate::process::restore::signal_actions::EarlyActions;
 use crate::process::sleepers::Sleepers;
-use crate::process::state::security_labels::Labels;
 use crate::process::stubs::NAMESPACE_INIT;
-use crate::sandbox::{Control, Sandbox, SandboxView};
 use crate::throttle::{Throttle, ThrottleMeter};
 use brief_stops::BriefStops;
 use files::Files;
@@ -102,17 +108,17 @@ pub struct Source {
     /// By PID, the pages that the target has freed for post-copy.
     given_up: HashMap<u32, SpanSet>,
     /// File locks that the frozen job has released for the target.
-    locks: Vec<descriptors::HeldLock>,
+    locks: Vec<checkpoint_descriptors::HeldLock>,
     /// Pending connections that were removed from the job's accept queues.
     unaccepted: Taken,
-    connections: descriptors::NodeConnections,
+    connections: checkpoint_descriptors::NodeConnections,
     /// The job's epoll instances as of the last scan.
-    epolls: Vec<descriptors::EpollInfo>,
-    incremental: Option<descriptors::Incremental>,
+    epolls: Vec<checkpoint_descriptors::EpollInfo>,
+    incremental: Option<checkpoint_descriptors::Incremental>,
     /// `/dev/shm` and each other tmpfs of the job's.
     tmpfs: Vec<tmpfs::mounted::OwnTmpfs>,
     /// The tmpfs files that were pre-copied.
-    early_files: tmpfs::early::Sent,
+    early_files: Sent,
     /// The check for transient state, prepared in the last round.
     accept_check: Option<PendingAcceptCheck>,
     /// The settings of the job's namespaces.
@@ -174,10 +180,10 @@ impl Source {
             given_up: HashMap::new(),
             locks: Vec::new(),
             unaccepted: Taken::default(),
-            connections: descriptors::NodeConnections::default(),
+            connections: checkpoint_descriptors::NodeConnections::default(),
             epolls: Vec::new(),
             incremental: None,
-            early_files: tmpfs::early::Sent::default(),
+            early_files: Sent::default(),
             accept_check: None,
             settings: Arc::default(),
             queue_directory: None,
@@ -306,7 +312,7 @@ impl Source {
             offer.memory_bytes += memory_bytes;
             self.tracker.keep(kind, file).map_err(|error| Error::system("inspecting a large file", error))?;
         }
-        tmpfs::dump::offer(&self.tmpfs, &mut offer)?;
+        crate::preflight::tmpfs::offer(&self.tmpfs, &mut offer)?;
         if self.connections.has_logger() || !offer.tmpfs.is_empty() {
             offer.image_version = offer.image_version.max(VERSION_SEVENTH);
         }
@@ -341,7 +347,7 @@ impl Source {
         let inside = &self.inside;
         let namespaces =
             self.scanner.scan(inside).map_err(|error| Error::system("inspecting nested namespaces", error))?;
-        self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
+        self.tracker.know_memory_devices(scan::memory_devices(&namespaces));
         let scanner = &mut self.scanner;
         let sink = &mut WithCloneAttributes {
             sink,
@@ -363,15 +369,15 @@ impl Source {
     }
 
     /// The memory that the pause would read besides the dirty pages.
-    pub fn untracked_memory(&mut self) -> Result<crate::memory::Untracked> {
+    pub fn untracked_memory(&mut self) -> Result<checkpoint_memory::sink::Untracked> {
         self.tracker.untracked().map_err(|error| Error::system("measuring untracked memory", error))
     }
 
     /// Measures the job's memory and how much of it is dirtied in `interval`, without copying any.
-    pub fn sample(&mut self, interval: Duration) -> Result<crate::memory::Sample> {
+    pub fn sample(&mut self, interval: Duration) -> Result<checkpoint_memory::sink::Sample> {
         let namespaces = self.scanner.scan(&self.inside);
         let namespaces = namespaces.map_err(|error| Error::system("inspecting nested namespaces", error))?;
-        self.tracker.know_memory_devices(nested::scan::memory_devices(&namespaces));
+        self.tracker.know_memory_devices(scan::memory_devices(&namespaces));
         let mut inject = |process| self.stops.inject(process);
         let sample = self.tracker.sample(&self.inside.living()?, &mut inject, interval);
         sample.map_err(|error| Error::system("measuring the dirty rate", error))
@@ -403,12 +409,13 @@ impl Source {
     /// [`crate::Target::place_early`].
     pub fn preview(&mut self, external: &dyn External, most: usize) -> Result<Vec<Preview>> {
         let living = self.inside.living()?;
-        let processes: Vec<descriptors::Process> =
-            living.iter().map(|process| descriptors::Process { process: process.process, pid: process.pid }).collect();
-        let job = descriptors::Job { init: self.inside.init, processes: &processes };
-        let (mut parts, epolls) = descriptors::preview(&job, external, most)?;
+        let processes: Vec<Process> =
+            living.iter().map(|process| Process { process: process.process, pid: process.pid }).collect();
+        let job = Job { init: self.inside.init, processes: &processes };
+        let (mut parts, epolls) = checkpoint_descriptors::preview(&job, external, most)?;
         self.epolls = epolls;
-        self.incremental = self.incremental.take().or_else(|| descriptors::Incremental::new(&processes, self.verifies));
+        self.incremental =
+            self.incremental.take().or_else(|| checkpoint_descriptors::Incremental::new(&processes, self.verifies));
         self.idle_threads = freeze::idle_threads(&self.inside, &living).into_iter().flat_map(|(_, all)| all).collect();
         self.prepare_dump(&living, parts.iter().map(|part| part.slots.len()).sum());
         parts.extend(early_threads::preview(&self.inside, &living));

@@ -1,15 +1,16 @@
-//! The source's steps of a [post-copy](crate::postcopy) migration.
+//! The source's steps of a [post-copy](checkpoint_memory::postcopy) migration.
 
 use std::io;
 
+use checkpoint_memory::postcopy::notice::{Notice, Subject};
+use checkpoint_memory::postcopy::{PageRequest, PageStore, selection};
+use checkpoint_memory::sink::{MemoryChunk, MemorySink};
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::ranges::SpanSet;
+use checkpoint_sandbox::freeze::Frozen;
 use sys::memory::vm::Memory;
 
 use super::{DumpedMemory, Source};
-use crate::error::{Error, Result};
-use crate::memory::{MemoryChunk, MemorySink, SpanSet};
-use crate::postcopy::notice::{Notice, Subject};
-use crate::postcopy::{PageRequest, PageStore, selection};
-use crate::process::freeze::Frozen;
 
 impl Source {
     /// Switches to post-copy after at least one round: [`Source::dump_memory`] then leaves the dirty pages behind, and

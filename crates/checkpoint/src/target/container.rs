@@ -1,4 +1,4 @@
-//! Mounts the `/proc` and the root of each [container](crate::container) that is being restored, and fills its cgroup.
+//! Mounts the `/proc` and the root of each [container](checkpoint_sandbox::container) that is being restored, and fills its cgroup.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -7,14 +7,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::layout::Layout;
+use checkpoint_model::image::namespaces::{Level, Member, MountOrigin, Namespaces};
+use checkpoint_sandbox::container::root::{self, ContainerRoot, Layers};
+use checkpoint_sandbox::container::table::Containers;
+use checkpoint_sandbox::container::work_directory::WorkDirectory;
+use checkpoint_sandbox::container::{hub, system};
+
 use super::Target;
-use crate::container::root::{self, ContainerRoot, Layers};
-use crate::container::table::Containers;
-use crate::container::work_directory::WorkDirectory;
-use crate::container::{hub, system};
-use crate::error::{Error, Result};
-use crate::memory::Layout;
-use crate::namespaces::nested::{Level, Member, MountOrigin, Namespaces};
 use crate::process::stubs::NAMESPACE_INIT;
 
 /// The state of the containers' mounts.

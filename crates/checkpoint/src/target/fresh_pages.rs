@@ -7,9 +7,9 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, LazyLock};
 
+use checkpoint_model::image::layout::{Area, AreaFlags, Backing, ProcessLayout};
 use sys::memory::uffd::{CREATE_FLAGS, WriteTracker};
 
-use crate::memory::{Area, AreaFlags, Backing, ProcessLayout};
 use crate::process::stubs::Stub;
 
 /// Smaller mappings don't repay the registration.

@@ -8,6 +8,7 @@ mod fresh_pages;
 mod postcopy;
 mod resume;
 mod tree;
+mod vdso_proxy;
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
@@ -18,41 +19,41 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use checkpoint_descriptors::job::{Job, Process};
+use checkpoint_descriptors::{Early, Preview, Restorer};
+use checkpoint_memory::{Filler, Placement};
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::exit_status::Root;
+use checkpoint_model::external::ExternalKey;
+use checkpoint_model::external::terminal::ExternalTerminal;
+use checkpoint_model::image::layout::{Layout, ProcessLayout};
+use checkpoint_model::image::namespaces::{self, Namespaces};
+use checkpoint_model::image::{TreeImage, VERSION, VERSION_FIRST};
+use checkpoint_model::obstacles::cause::{Cause, ProcessAttribute};
+use checkpoint_sandbox::container::hub;
+use checkpoint_sandbox::mounts::tmpfs;
+use checkpoint_sandbox::namespaces::restore::CreatedNamespaces;
+use checkpoint_sandbox::namespaces::{files, paths, scan, settings};
+use checkpoint_sandbox::sandbox::auxiliary::Auxiliary;
+use checkpoint_sandbox::sandbox::{Control, Sandbox};
+use checkpoint_sandbox::sysv;
 use sys::helper_thread::Spare;
 use sys::libc;
 use sys::process::XstateComponent;
 
-use crate::obstacles::cause::{Cause, ProcessAttribute};
-use crate::preflight::admission::{self, MappedFiles};
-
-use crate::container::hub;
-use crate::descriptors::{self, Early, Preview, Restorer};
-use crate::error::{Error, Result};
-use crate::external::ExternalKey;
-use crate::files::tmpfs;
-use crate::image::{TreeImage, VERSION, VERSION_FIRST};
+use crate::files::tmpfs::restore::TargetTmpfs;
 use crate::image_extension::Extension;
-use crate::init::protocol::Root;
-use crate::memory::{Filler, Layout, Placement, ProcessLayout};
-use crate::namespaces::nested::restore::CreatedNamespaces;
-use crate::namespaces::nested::{self, Namespaces};
-use crate::namespaces::settings;
-use crate::namespaces::unshared;
 use crate::pause_heap::ItemCounts;
+use crate::preflight::admission::{self, MappedFiles};
 use crate::preflight::offer::Offer;
-use crate::process::early_threads;
-use crate::process::exited;
 use crate::process::restore::signal_actions::EarlyActions;
 use crate::process::restore::sleepers::{self, EarlyImages};
 use crate::process::restore::{self, alive};
 use crate::process::state::semaphore_undo;
 use crate::process::stubs::Stubs;
-use crate::process::vdso_proxy::VdsoProxies;
-use crate::sandbox::auxiliary::Auxiliary;
-use crate::sandbox::{Control, Sandbox};
-use crate::sysv;
-use crate::terminals::Terminals;
-use crate::terminals::external::ExternalTerminal;
+use crate::process::terminals::Terminals;
+use crate::process::{early_threads, exited, unshared};
+use crate::target::vdso_proxy::VdsoProxies;
 use fresh_pages::FreshPages;
 
 pub use resume::CompleteTree;
@@ -60,7 +61,7 @@ pub use resume::CompleteTree;
 /// A process tree that is being restored.
 ///
 /// While the job still runs on the source, [`Target::layout`] and [`Target::pages`] build and fill its address spaces.
-/// They must be called in the order in which the source called its [`crate::MemorySink`]. [`Target::restore`] restores
+/// They must be called in the order in which the source called its [`checkpoint_memory::sink::MemorySink`]. [`Target::restore`] restores
 /// all other state, and [`Target::run`] resumes the job. Dropping a `Target` before that kills its processes and leaves
 /// the sandbox empty.
 #[derive(Debug)]
@@ -84,7 +85,7 @@ pub struct Target {
     sleepers: EarlyImages,
     actions: EarlyActions,
     /// `/dev/shm` and each other tmpfs of the job's.
-    tmpfs: tmpfs::restore::TargetTmpfs,
+    tmpfs: TargetTmpfs,
     /// The stubs that were created for [`Layout::zombies`].
     zombies: HashSet<u32>,
     expects_early_files: bool,
@@ -132,7 +133,7 @@ impl Target {
         inside.libraries.set(offer.file_details.libraries.clone());
         let settings = offer.file_details.settings.restore(inside.init)?;
         let mut filler = Filler::in_namespace_of(inside.init);
-        let tmpfs = tmpfs::restore::TargetTmpfs::new(inside.init, &offer.tmpfs)?;
+        let tmpfs = TargetTmpfs::new(inside.init, &offer.tmpfs)?;
         tmpfs.roots()?.into_iter().for_each(|(device, root)| filler.know_memory_system(device, root));
         for offered in &offer.tmpfs {
             let (root, _) = hub::split(Path::new(OsStr::from_bytes(&offered.place)));
@@ -206,8 +207,7 @@ impl Target {
         self.charge_containers(&layout);
         self.mount_container_procs(&layout.namespaces)?;
         self.list_container_mounts()?;
-        let (early, waiting) =
-            nested::paths::without_copied(&layout.namespaces, &self.copied, self.container.is_provisional());
+        let (early, waiting) = paths::without_copied(&layout.namespaces, &self.copied, self.container.is_provisional());
         self.create_namespaces(&early)?;
         self.filler.defer_processes(waiting);
         for next in &layout.processes {
@@ -228,7 +228,7 @@ impl Target {
         self.nested
             .make(namespaces, stubs.inside.init, &|inode| stubs.pid_namespace(inode).ok())
             .map_err(|error| Error::system("creating nested namespaces", error))?;
-        for system in nested::scan::in_memory(namespaces) {
+        for system in scan::in_memory(namespaces) {
             if let Some(root) = self.nested.system(system.device) {
                 let root = root.try_clone_to_owned().map_err(memory_error("opening a tmpfs"))?;
                 self.filler.know_memory_system(system.device, root);
@@ -247,11 +247,11 @@ impl Target {
 
     /// Writes pages into a stub's memory.
     pub fn pages(&mut self, process: u32, address: u64, data: &[u8]) -> Result<()> {
-        self.batch(&[crate::MemoryChunk { process, address, data }])
+        self.batch(&[checkpoint_memory::sink::MemoryChunk { process, address, data }])
     }
 
     /// Writes several runs of pages, with as few system calls as possible.
-    pub fn batch(&mut self, chunks: &[crate::MemoryChunk<'_>]) -> Result<()> {
+    pub fn batch(&mut self, chunks: &[checkpoint_memory::sink::MemoryChunk<'_>]) -> Result<()> {
         let written = match self.plan_batch(chunks)? {
             Some(placement) => placement.write(chunks),
             None => self.filler.batch(chunks),
@@ -261,7 +261,7 @@ impl Target {
 
     /// Lets another thread write these chunks, if possible; otherwise call [`Target::batch`]. The write must have ended
     /// before any other method is called, and before the same pages are written again.
-    pub fn plan_batch(&mut self, chunks: &[crate::MemoryChunk<'_>]) -> Result<Option<Placement>> {
+    pub fn plan_batch(&mut self, chunks: &[checkpoint_memory::sink::MemoryChunk<'_>]) -> Result<Option<Placement>> {
         sleepers::before_pages(&mut self.stubs, chunks)?;
         let Some(layout) = self.filler.layout_if_plain(chunks) else { return Ok(None) };
         let (stub, ends) = (self.stubs.get(layout.process)?, [0, chunks.len() - 1].map(|index| chunks[index].address));
@@ -283,7 +283,7 @@ impl Target {
             early_threads::make(self.stubs.get(process)?, threads, &pids, owner)?;
         }
         let us = (self.stubs.get(process)?.pid, self.stubs.inside.owner);
-        descriptors::place_early(&mut self.early, preview, descriptors, us, &mut self.stubs)
+        checkpoint_descriptors::place_early(&mut self.early, preview, descriptors, us, &mut self.stubs)
             .map_err(|error| Error::process(process, "installing file descriptors", error))
     }
 
@@ -293,7 +293,7 @@ impl Target {
     /// change such a socket only in ways that wake its waiters, or replace it.
     pub fn take_baseline(&mut self, message: &[u8]) -> Result<()> {
         let entries = codec::from_slice(message).map_err(|error| Error::Image(error.to_string()))?;
-        descriptors::take_baseline(&mut self.early, entries, &mut self.stubs)
+        checkpoint_descriptors::take_baseline(&mut self.early, entries, &mut self.stubs)
     }
 
     /// Restores the threads in a message from [`crate::Source::sleeper_images`].
@@ -333,8 +333,8 @@ impl Target {
             tracing::debug!(%error, "can't set signal handlers during pre-copy");
         }
         for process in self.filler.current_layout().processes.iter().map(|next| next.process) {
-            let Some(stub) = self.host_pid(process).map(|pid| descriptors::Process { process, pid }) else { continue };
-            if let Err(error) = descriptors::create_early_pair(&mut self.early, stub, &mut self.stubs) {
+            let Some(stub) = self.host_pid(process).map(|pid| Process { process, pid }) else { continue };
+            if let Err(error) = checkpoint_descriptors::create_early_pair(&mut self.early, stub, &mut self.stubs) {
                 tracing::debug!(process, %error, "can't create a socket pair during pre-copy");
             }
         }
@@ -349,7 +349,7 @@ impl Target {
 
     /// The host PID of a process's stub.
     pub fn host_pid(&self, process: u32) -> Option<sys::Pid> {
-        crate::memory::Stubs::pid(&self.stubs, process)
+        checkpoint_memory::Stubs::pid(&self.stubs, process)
     }
 
     /// The file descriptors that are already installed, and that [`Target::restore`] therefore won't request.
@@ -368,7 +368,7 @@ impl Target {
         self.early.retain(is_kept);
     }
 
-    /// Takes the master of a terminal that [`crate::External::terminals`] listed on the source; otherwise the terminal
+    /// Takes the master of a terminal that [`checkpoint_model::external::External::terminals`] listed on the source; otherwise the terminal
     /// is hung up. Call this before [`Target::restore`], and don't use the terminal until the job runs.
     pub fn external_terminal(&mut self, number: u32) -> Result<ExternalTerminal> {
         self.terminals.as_mut().ok_or_else(|| Error::Image("it was already restored".into()))?.external(number)
@@ -376,7 +376,7 @@ impl Target {
 
     /// Returns a handle of the auxiliary process with this PID in the job. Call this before [`Target::complete`].
     pub fn auxiliary(&mut self, pid: u32) -> Result<Auxiliary> {
-        if pid <= crate::sandbox::INIT || i32::try_from(pid).is_err() {
+        if pid <= checkpoint_model::job::INIT || i32::try_from(pid).is_err() {
             return Err(Error::Image(format!("{pid} is not the PID of an auxiliary process")));
         }
         self.control.watch(pid)
@@ -429,7 +429,7 @@ impl Target {
         self.register_missing_pages()?;
         self.settings.restore(self.stubs.inside.init, image.host.as_ref(), &image.settings, &image.network)?;
         sysv::restore(self.stubs.inside.init, &image.system_v)?;
-        nested::files::restore(&self.nested, &image.layout.namespaces, &image.memory_files)
+        files::restore(&self.nested, &image.layout.namespaces, &image.memory_files)
             .map_err(|error| Error::system("restoring tmpfs files", error))?;
         self.create_exited(&image)?;
         self.set_sessions_and_groups(&image)?;
@@ -437,9 +437,9 @@ impl Target {
         let descriptors = std::mem::take(&mut image.descriptors);
         // Zombies are included: another process may hold a pidfd for one.
         let listed = self.listed(&image)?;
-        let job = descriptors::Job { init: self.stubs.inside.init, processes: &listed };
-        let loggers = descriptors::reconnect_loggers(&descriptors, &job, &mut self.stubs)?;
-        let removed = descriptors::make_removed(&descriptors, self.stubs.inside.init)?;
+        let job = Job { init: self.stubs.inside.init, processes: &listed };
+        let loggers = checkpoint_descriptors::reconnect_loggers(&descriptors, &job, &mut self.stubs)?;
+        let removed = checkpoint_descriptors::make_removed(&descriptors, self.stubs.inside.init)?;
         let namespaces = unshared::restore(&mut self.stubs, &image, &self.nested)?;
         restore::programs_and_directories(&mut self.stubs, &image, &removed, &self.early)?;
         let mut opened = match self.terminals.take() {
@@ -461,7 +461,7 @@ impl Target {
         };
         restorer.place(&mut self.stubs, externals, &mut objects)?;
         if let Some(source) = &extension.readiness {
-            source.verify(&descriptors::readiness::Unannounced::read(&listed)?)?;
+            source.verify(&checkpoint_descriptors::readiness::Unannounced::read(&listed)?)?;
         }
         restorer.name_private_sockets(&self.tmpfs.given().map(|own| own.device).collect::<Vec<_>>())?;
         self.tmpfs.finish(&image.shm, &image.tmpfs)?;
@@ -488,8 +488,8 @@ impl Target {
         Ok(())
     }
 
-    fn listed(&mut self, image: &TreeImage) -> Result<Vec<descriptors::Process>> {
+    fn listed(&mut self, image: &TreeImage) -> Result<Vec<Process>> {
         let numbers = image.processes.iter().map(|process| process.process);
-        numbers.map(|process| Ok(descriptors::Process { process, pid: self.stubs.get(process)?.pid })).collect()
+        numbers.map(|process| Ok(Process { process, pid: self.stubs.get(process)?.pid })).collect()
     }
 }

@@ -1,19 +1,21 @@
-//! The target's steps of a [post-copy](crate::postcopy) migration.
+//! The target's steps of a [post-copy](checkpoint_memory::postcopy) migration.
 
 use std::collections::BTreeMap;
 use std::io;
 
+use checkpoint_memory::MAX_CALLS;
+use checkpoint_memory::postcopy::notice::{Notice, Subject};
+use checkpoint_memory::postcopy::space::Space;
+use checkpoint_memory::postcopy::{Pager, selection};
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::layout::Layout;
+use checkpoint_model::ranges::{Span, SpanSet};
 use sys::inject::SyscallBatch;
 use sys::libc;
 use sys::memory::missing::{CREATE_FLAGS, FaultHandler};
 use sys::memory::pagemap::{Category, Pagemap, Query};
 
 use super::Target;
-use crate::error::{Error, Result};
-use crate::memory::{Layout, MAX_CALLS, Span, SpanSet};
-use crate::postcopy::notice::{Notice, Subject};
-use crate::postcopy::space::Space;
-use crate::postcopy::{Pager, selection};
 use crate::process::stubs::Stub;
 
 /// How often stale pages are freed before the restore fails.
@@ -34,7 +36,7 @@ impl Drop for PostCopy {
 }
 
 impl Target {
-    /// Applies a message from [`crate::Source::begin_post_copy`] or [`crate::postcopy::PageStore::announce`].
+    /// Applies a message from [`crate::Source::begin_post_copy`] or [`checkpoint_memory::postcopy::PageStore::announce`].
     ///
     /// The first message returns the job's pager. The caller must serve it from then on, because the restore may
     /// already access missing pages.

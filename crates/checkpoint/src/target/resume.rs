@@ -1,17 +1,17 @@
 //! The last steps of a restore: starts timers, removes the injection regions and resumes the job.
 
+use checkpoint_descriptors::Scratches;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::exit_status::Root;
+use checkpoint_model::image::{LiveProcess, ProcessImage, TreeImage};
 use sys::inject::SyscallBatch;
 use sys::libc;
 use sys::ptrace::Stopped;
 
 use super::{Ready, Target};
-use crate::descriptors::Scratches;
-use crate::error::{Error, Result};
-use crate::image::{LiveProcess, ProcessImage, TreeImage};
-use crate::init::protocol::Root;
 use crate::process::restore::{self, alive};
 use crate::process::stubs::Stub;
-use crate::process::vdso_proxy;
+use crate::target::vdso_proxy;
 
 /// A fully restored process tree that is ready to resume. Dropping it kills the processes.
 #[derive(Debug)]

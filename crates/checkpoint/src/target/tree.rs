@@ -3,20 +3,18 @@
 use std::collections::{BTreeMap, HashMap};
 use std::os::fd::AsFd;
 
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::layout::{Layout, Zombie};
+use checkpoint_model::image::{ProcessImage, ProcessState, TreeImage};
+use checkpoint_model::job::INIT;
+use checkpoint_model::obstacles::cause::{Cause, ProcessAttribute};
 use sys::inject::SyscallBatch;
 use sys::libc;
 use sys::proc::Task;
 
-use crate::obstacles::cause::{Cause, ProcessAttribute};
-use crate::process::fork_order::{self, Step, TreeEntry};
-
 use super::Target;
-use crate::error::{Error, Result};
-use crate::image::{ProcessImage, ProcessState, TreeImage};
-use crate::memory::Layout;
-use crate::memory::Zombie;
+use crate::process::fork_order::{self, Step, TreeEntry};
 use crate::process::restore;
-use crate::sandbox::INIT;
 
 impl Target {
     /// Creates stubs for new processes, and new sessions for existing stubs.

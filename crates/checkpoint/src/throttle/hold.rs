@@ -5,12 +5,11 @@
 use std::io;
 use std::time::{Duration, Instant};
 
+use checkpoint_sandbox::freeze::interruption;
+use checkpoint_sandbox::threads::tracers::Share;
+use checkpoint_sandbox::view::SandboxView;
 use sys::Pid;
 use sys::ptrace::{Progress, Seized, Stopped};
-
-use crate::process::interruption;
-use crate::process::tracers::Share;
-use crate::sandbox::SandboxView;
 
 /// A pause of one thread. Dropping it resumes the thread.
 #[derive(Debug)]

@@ -16,13 +16,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use checkpoint_sandbox::freeze::exec_guard::ExecGuard;
+use checkpoint_sandbox::freeze::interruption;
+use checkpoint_sandbox::view::SandboxView;
 use rustc_hash::FxHashMap;
 use sys::process::SchedulingAttributes;
 use sys::{Pid, libc};
 
-use crate::process::exec_guard::ExecGuard;
-use crate::process::interruption;
-use crate::sandbox::SandboxView;
 use budget::Budget;
 use hold::Hold;
 use writers::{Counter, Search};

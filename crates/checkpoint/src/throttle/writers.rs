@@ -8,10 +8,9 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
+use checkpoint_sandbox::view::SandboxView;
 use rustc_hash::FxHashMap;
 use sys::proc::Task;
-
-use crate::sandbox::SandboxView;
 
 const PAGE: u64 = 4096;
 /// The least time between the starts of two searches.

@@ -271,7 +271,7 @@ pub fn v1_memory_group(own: &str, mounts: &str) -> Option<PathBuf> {
     let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
     let mut memberships = own.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
     let (_, path) = memberships.find(|(controllers, _)| has_memory(controllers))?;
-    sys::namespaces::mountinfo::parse(mounts.as_bytes())
+    sys::mountinfo::parse(mounts.as_bytes())
         .iter()
         .filter(|mount| mount.kind == "cgroup" && mount.has_option("memory"))
         .find_map(|mount| Some(mount.path().join(Path::new(path).strip_prefix(mount.root_path()).ok()?)))

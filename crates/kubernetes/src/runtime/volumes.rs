@@ -19,7 +19,7 @@ use anyhow::{Context, bail, ensure};
 use api::{Bind, Mount, RequestedSource};
 use nix::mount::{MntFlags, MsFlags};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
-use sys::namespaces::mountinfo::{self, Line};
+use sys::mountinfo::{self, Line};
 
 use super::own_files::{self, OWN, alias};
 use crate::paths::claim_target;

@@ -14,7 +14,7 @@ use std::{fmt, io};
 
 use crate::Pid;
 use crate::fd::epoll::{Epoll, Interest};
-use crate::kernel_memory::KernelMemory;
+use crate::net::ebpf::kernel_memory::KernelMemory;
 use crate::socket::unix;
 use layout::Layout;
 

@@ -4,7 +4,6 @@
 //! the namespaces that a thread can't enter.
 
 pub mod helper_process;
-pub mod mountinfo;
 pub mod mounts;
 pub mod netns;
 

@@ -9,29 +9,7 @@ use bitflags::bitflags;
 use serde::{Deserialize, Serialize};
 
 use crate::errno::{check, owned};
-
-bitflags! {
-    /// Mount attributes (`MOUNT_ATTR_*` in linux/mount.h). Without `NO_ATIME` or `STRICT_ATIME`, a mount is `relatime`.
-    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-    pub struct Attributes: u64 {
-        /// The mount is read-only.
-        const READ_ONLY = 0x1;
-        /// Set-user-id bits have no effect.
-        const NO_SUID = 0x2;
-        /// Device nodes can't be opened.
-        const NO_DEVICES = 0x4;
-        /// Programs can't be executed.
-        const NO_EXEC = 0x8;
-        /// Access times are never updated.
-        const NO_ATIME = 0x10;
-        /// Access times are always updated.
-        const STRICT_ATIME = 0x20;
-        /// Access times of directories are not updated.
-        const NO_DIRECTORY_ATIME = 0x80;
-        /// Symbolic links aren't followed.
-        const NO_SYMLINK_FOLLOW = 0x20_0000;
-    }
-}
+pub use crate::mountinfo::Attributes;
 
 // linux/mount.h
 const FSCONFIG_SET_FLAG: libc::c_int = 0;

@@ -1,32 +1,30 @@
 //! Checks, offers and dumps the job's tmpfs mounts on the source.
 
 use std::cell::LazyCell;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
+use checkpoint_model::deadline::Deadline;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::layout::Layout;
+use checkpoint_model::image::tmpfs::{Details, Entry, EntryKind, TmpfsImage};
+use checkpoint_model::job::{INIT, TrackedProcess};
+use checkpoint_model::obstacles::blocker::Blocker;
+use checkpoint_model::obstacles::cause::Cause;
+use checkpoint_model::sparse;
+use checkpoint_sandbox::mounts::tmpfs::mounted::OwnTmpfs;
+use checkpoint_sandbox::mounts::tmpfs::{Identity, entry, identity, read, walk};
 use serde_bytes::ByteBuf;
-use sys::Pid;
-use sys::fd;
 use sys::fs::inodes;
 use sys::fs::leases::WriteLeases;
 use sys::memory::vm;
+use sys::{Pid, fd};
 
 use super::early::Sent;
-use super::mounted::OwnTmpfs;
-use super::{Details, Entry, EntryKind, Identity, TmpfsImage, entry, identity, read, walk};
-use crate::error::{Error, Result};
-use crate::files::sparse;
-use crate::memory::{Layout, TrackedProcess};
-use crate::obstacles::blocker::Blocker;
-use crate::obstacles::cause::Cause;
-use crate::preflight::offer::{Offer, OfferedTmpfs};
-use crate::process::deadline::Deadline;
-use crate::sandbox::INIT;
-use crate::sandbox::mount::TMPFS_RESERVED_INODES;
 
 /// The default mode of `/dev/shm`.
 const SHM_MODE: u32 = 0o1777;
@@ -35,10 +33,8 @@ const SHM_MODE: u32 = 0o1777;
 const SHM_UNMAPPED_BYTES: u64 = 64 << 20;
 /// The corresponding limit for all other tmpfs mounts together.
 const UNMAPPED_BYTES: u64 = 256 << 20;
-/// The maximum number of inode numbers per tmpfs in an offer.
-const OFFERED_INODES: usize = 16 << 10;
 
-fn unreadable(own: &OwnTmpfs) -> impl Fn(io::Error) -> Error {
+pub(crate) fn unreadable(own: &OwnTmpfs) -> impl Fn(io::Error) -> Error {
     move |error| Error::system(format!("reading {}", own.place.display()), error)
 }
 
@@ -81,26 +77,6 @@ pub(crate) fn obstacles(init: Pid, processes: &[TrackedProcess]) -> Result<Vec<B
     Ok(reasons)
 }
 
-/// Adds each configured tmpfs to the offer, and the memory that its small files use.
-pub(crate) fn offer(systems: &[OwnTmpfs], offer: &mut Offer) -> Result<()> {
-    for own in systems.iter().filter(|own| !own.is_shm()) {
-        let mut inodes = BTreeSet::new();
-        let walked = walk(&own.top, Path::new(""), &mut |_, _, metadata| {
-            if metadata.is_file() && inodes.insert(metadata.ino()) && !sparse::is_large(metadata) {
-                offer.memory_bytes += metadata.blocks() * 512;
-            }
-            Ok(())
-        });
-        walked.map_err(unreadable(own))?;
-        offer.tmpfs.push(OfferedTmpfs {
-            place: ByteBuf::from(own.place.as_os_str().as_bytes()),
-            device: fd::device_numbers(own.device),
-            inodes: inodes.range(TMPFS_RESERVED_INODES + 1..).take(OFFERED_INODES).copied().collect(),
-        });
-    }
-    Ok(())
-}
-
 /// Dumps `/dev/shm` and the other tmpfs mounts of a frozen job.
 pub(crate) fn dump(
     systems: &[OwnTmpfs],
@@ -114,7 +90,7 @@ pub(crate) fn dump(
         let entries = entries(own, &mut known, sent, deadline).map_err(unreadable(own))?;
         match own.is_shm() {
             true => shm = entries,
-            false => given.push(TmpfsImage { device: fd::device_numbers(own.device), entries }),
+            false => given.push(TmpfsImage::new(fd::device_numbers(own.device), entries)),
         }
     }
     Ok((shm, given))
@@ -146,9 +122,9 @@ fn entries(own: &OwnTmpfs, known: &mut HashSet<Identity>, sent: &Sent, deadline:
 
 fn details(full: &Path, metadata: &Metadata) -> io::Result<Details> {
     let attributes = inodes::attributes_at(full.as_os_str())?;
-    Ok(Details {
-        inode: metadata.ino(),
-        accessed_ns: metadata.atime().saturating_mul(1_000_000_000).saturating_add(metadata.atime_nsec()),
-        attributes: attributes.into_iter().map(|(name, value)| (ByteBuf::from(name), ByteBuf::from(value))).collect(),
-    })
+    Ok(Details::new(
+        metadata.ino(),
+        metadata.atime().saturating_mul(1_000_000_000).saturating_add(metadata.atime_nsec()),
+        attributes.into_iter().map(|(name, value)| (ByteBuf::from(name), ByteBuf::from(value))).collect(),
+    ))
 }

@@ -10,22 +10,21 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use checkpoint_model::job::TrackedProcess;
+use checkpoint_model::sparse::{self, Pieces};
+use checkpoint_sandbox::mounts::tmpfs::mounted::OwnTmpfs;
+use checkpoint_sandbox::mounts::tmpfs::{Identity, has_gone, identity, walk};
 use serde::{Deserialize, Serialize};
 use sys::memory::vm;
 use sys::{fd, libc};
 use xxhash_rust::xxh3::Xxh3;
-
-use super::mounted::OwnTmpfs;
-use super::{Identity, has_gone, identity, walk};
-use crate::files::sparse::{self, Pieces};
-use crate::memory::TrackedProcess;
 
 /// How much content goes into a message, unless a single file has more.
 const MESSAGE_BYTES: usize = 1 << 20;
 
 /// A pre-copied file.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct EarlyFile {
+pub(crate) struct EarlyFile {
     pub device: (u32, u32),
     pub inode: u64,
     pub size: u64,

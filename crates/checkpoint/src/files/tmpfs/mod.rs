@@ -1,206 +1,23 @@
-//! The job's own tmpfs mounts: `/dev/shm`, where shm_open(3) and sem_open(3) keep their files, and each
-//! [`crate::Mount::tmpfs`].
-//!
-//! Mapped and large files are transferred with the processes' memory ([`crate::memory::ObjectKind::Shm`]), and the
-//! others are pre-copied by the module `early`. Both arrive in nameless files (`provisional`). The [`Entry`]s hold
-//! everything else: names, permissions, and contents that changed after pre-copy.
+//! Copies the job's `/dev/shm` and other tmpfs mounts.
 
 pub(crate) mod dump;
 pub(crate) mod early;
-pub(crate) mod mounted;
-pub(crate) mod provisional;
 pub(crate) mod restore;
-
-use std::collections::HashSet;
-use std::fs::{self, File, Metadata};
-use std::io;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use sys::{Pid, fd, libc};
 
-use crate::files::sparse::{self, Pieces};
-use crate::namespaces::nested::mountinfo::{self, Line};
-use crate::sandbox::mount::TMPFS_SOURCE;
+pub use checkpoint_model::image::tmpfs::{Details, Entry, EntryKind, TmpfsImage};
+pub use checkpoint_sandbox::mounts::tmpfs::devices;
 
-pub(crate) const PLACE: &str = "/dev/shm";
-
-/// Device and inode at the source.
-pub(crate) type Identity = ((u32, u32), u64);
-
-/// The content of a [`crate::Mount::tmpfs`].
+/// A tmpfs whose contents migrate with the job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct TmpfsImage {
-    /// `(major, minor)` of its device at the source, as in the offer.
+pub struct OfferedTmpfs {
+    /// Its mount point in the job.
+    pub place: ByteBuf,
+    /// `(major, minor)` of its device at the source.
     pub device: (u32, u32),
-    /// Its root, and everything in it.
-    pub entries: Vec<Entry>,
-}
-
-/// A file, directory or other node in a tmpfs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    /// Its path relative to the root of the file system; empty for the root.
-    pub path: ByteBuf,
-    /// Mode, without the type.
-    pub mode: u32,
-    /// Owner and group.
-    pub owner: (u32, u32),
-    /// The modification time, in nanoseconds since the epoch.
-    pub modified_ns: i64,
-    /// Its type and contents.
-    pub what: EntryKind,
-    /// Only in a [`TmpfsImage`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub details: Option<Details>,
-}
-
-/// The metadata of an [`Entry`] that isn't kept for `/dev/shm`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct Details {
-    /// Inode at the source. Entries with the same one are hard links.
-    pub inode: u64,
-    /// The access time, in nanoseconds since the epoch.
-    pub accessed_ns: i64,
-    /// Extended attributes, among them ACLs.
-    pub attributes: Vec<(ByteBuf, ByteBuf)>,
-}
-
-/// The type and contents of an [`Entry`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum EntryKind {
-    /// A directory. Its entry precedes those of its contents.
-    Directory,
-    /// A symbolic link, with its target.
-    Link(ByteBuf),
-    /// A named pipe.
-    Fifo,
-    /// A device node (never in `/dev/shm`): whether it is a character device, and its device number.
-    Device(bool, (u32, u32)),
-    /// The file of a Unix socket (never in `/dev/shm`).
-    Socket,
-    /// A regular file. Entries with the same device and inode are hard links.
-    File {
-        /// `(major, minor)` of its device at the source.
-        device: (u32, u32),
-        /// Inode at the source.
-        inode: u64,
-        /// Size in bytes.
-        size: u64,
-        /// `None` if the contents are transferred with the memory, were pre-copied, or are in an earlier entry.
-        content: Option<Pieces>,
-    },
-}
-
-/// The path of a job's `/dev/shm` from outside the job.
-pub(crate) fn directory(init: Pid) -> PathBuf {
-    PathBuf::from(format!("/proc/{init}/root{PLACE}"))
-}
-
-/// The device of the job's own `/dev/shm`; `None` when it has none of its own.
-pub(crate) fn device(init: Pid) -> Option<u64> {
-    let own = fs::metadata(directory(init)).ok()?.dev();
-    let nodes = fs::metadata(PLACE).ok().map(|metadata| metadata.dev());
-    (nodes != Some(own)).then_some(own)
-}
-
-/// The devices (`st_dev`) of the file systems whose content migrates with the job: its `/dev/shm`, and each
-/// [`crate::Mount::tmpfs`].
-pub fn devices(init: Pid) -> Vec<u64> {
-    let given = mounts_of(init).into_iter().filter(is_given);
-    device(init).into_iter().chain(given.map(|mount| libc::makedev(mount.device.0, mount.device.1))).collect()
-}
-
-/// The job's mount table; empty if init has exited.
-fn mounts_of(init: Pid) -> Vec<Line> {
-    mountinfo::read(init).unwrap_or_default()
-}
-
-fn is_given(mount: &Line) -> bool {
-    mount.kind == "tmpfs" && mount.source == TMPFS_SOURCE.as_bytes() && mount.root == b"/"
-}
-
-/// Whether an error means that the running job has removed or replaced a path.
-fn has_gone(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
-}
-
-/// Calls `visit` with the relative path, full path and metadata of everything below a directory, in pre-order.
-pub(crate) fn walk(
-    top: &Path,
-    below: &Path,
-    visit: &mut dyn FnMut(&Path, &Path, &Metadata) -> io::Result<()>,
-) -> io::Result<()> {
-    let names = fs::read_dir(top.join(below)).and_then(|names| names.map(|entry| Ok(entry?.file_name())).collect());
-    let mut names: Vec<_> = match names {
-        Err(error) if has_gone(&error) && !below.as_os_str().is_empty() => return Ok(()),
-        other => other?,
-    };
-    names.sort();
-    for name in names {
-        let path = below.join(name);
-        let full = top.join(&path);
-        let metadata = match full.symlink_metadata() {
-            Err(error) if has_gone(&error) => continue,
-            other => other?,
-        };
-        visit(&path, &full, &metadata)?;
-        if metadata.is_dir() {
-            walk(top, &path, visit)?;
-        }
-    }
-    Ok(())
-}
-
-pub(crate) fn identity(metadata: &Metadata) -> Identity {
-    (fd::device_numbers(metadata.dev()), metadata.ino())
-}
-
-/// Dumps one entry. Contents are omitted for files in `known`, to which this file is added, and if `was_sent` says that
-/// the target has them.
-pub(crate) fn read(
-    path: &Path,
-    full: &Path,
-    metadata: &Metadata,
-    known: &mut HashSet<Identity>,
-    was_sent: &dyn Fn(Identity, u64, &Pieces) -> bool,
-) -> io::Result<Entry> {
-    let kind = metadata.file_type();
-    let what = if kind.is_dir() {
-        EntryKind::Directory
-    } else if kind.is_symlink() {
-        EntryKind::Link(ByteBuf::from(fs::read_link(full)?.into_os_string().into_vec()))
-    } else if kind.is_fifo() {
-        EntryKind::Fifo
-    } else if kind.is_file() {
-        let (device, inode) = identity(metadata);
-        let size = metadata.len();
-        let content = match known.insert((device, inode)) {
-            true => Some(sparse::read(&File::open(full)?, size)?),
-            false => None,
-        };
-        let content = content.filter(|content| !was_sent((device, inode), size, content));
-        EntryKind::File { device, inode, size, content }
-    } else if kind.is_socket() {
-        EntryKind::Socket
-    } else {
-        EntryKind::Device(kind.is_char_device(), fd::device_numbers(metadata.rdev()))
-    };
-    Ok(entry(path, metadata, what))
-}
-
-pub(crate) fn entry(path: &Path, metadata: &Metadata, what: EntryKind) -> Entry {
-    Entry {
-        path: ByteBuf::from(path.as_os_str().as_bytes()),
-        mode: metadata.mode() & 0o7777,
-        owner: (metadata.uid(), metadata.gid()),
-        modified_ns: metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec()),
-        what,
-        details: None,
-    }
+    /// The lowest inode numbers of its regular files, ascending.
+    pub inodes: Vec<u64>,
 }

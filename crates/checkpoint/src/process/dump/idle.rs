@@ -9,6 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};
 
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::{IntervalTimer, SignalAction};
+use checkpoint_sandbox::freeze::Frozen;
+use checkpoint_sandbox::view::SandboxView;
 use sys::inject::Region;
 use sys::syscall_counter::SyscallCounter;
 use sys::{Pid, libc};
@@ -16,10 +20,6 @@ use sys::{Pid, libc};
 use super::query::{self, InjectedState};
 use super::thread::Queried;
 use super::{PendingQuery, PrivateInfo, ProcessInfo, QueryResults};
-use crate::error::{Error, Result};
-use crate::image::{IntervalTimer, SignalAction};
-use crate::process::freeze::Frozen;
-use crate::sandbox::SandboxView;
 
 /// System calls that change neither an [`EarlyState`] nor a mapping.
 #[rustfmt::skip]

@@ -17,24 +17,26 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
+use checkpoint_descriptors::DELETED;
+use checkpoint_model::deadline::Deadline;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::descriptors::{ContentImage, RemovedImage};
+use checkpoint_model::image::{LiveProcess, MemoryFields, ProcessImage, ProcessState, WorkingDirectory};
+use checkpoint_model::job::INIT;
+use checkpoint_sandbox::container::hub;
+use checkpoint_sandbox::freeze::Frozen;
+use checkpoint_sandbox::terminals;
+use checkpoint_sandbox::view::SandboxView;
 use serde_bytes::ByteBuf;
 use sys::inject::Region;
 use sys::proc::{Stat, Status, Task, Timer};
 use sys::{fd, libc};
 
-use crate::container::hub;
-use crate::descriptors::image::{ContentImage, RemovedImage};
-use crate::descriptors::{self, DELETED};
-use crate::error::{Error, Result};
-use crate::image::{LiveProcess, MemoryFields, ProcessImage, ProcessState, WorkingDirectory};
-use crate::namespaces::unshared::{self, DumpedNamespaces};
-use crate::process::deadline::Deadline;
-use crate::process::freeze::Frozen;
 use crate::process::state::ldt;
-pub(crate) use crate::process::state::posix_timers::SIGNAL_SET_BYTES;
 use crate::process::state::seccomp::Filters;
-use crate::sandbox::{INIT, SandboxView};
-use crate::terminals;
+use crate::process::unshared::{self, DumpedNamespaces};
+
+pub(crate) use crate::process::state::posix_timers::SIGNAL_SET_BYTES;
 pub(crate) use idle::{IdleProcesses, Unchanged};
 pub(crate) use query::{PendingQuery, QueryResults};
 pub(crate) use reader::Reader;
@@ -259,9 +261,13 @@ fn working_directory(context: &mut Context<'_>, task: Task, path: &Path) -> io::
         if fd::status(directory.as_fd())?.links == 0 {
             let (Task::Process(process) | Task::Thread(process, _)) = task;
             let root = if context.inside.containers.has_hub() { hub::root_through(process) } else { String::new() };
-            return descriptors::add_removed(context.removed, &directory, &[root.as_bytes(), bytes].concat())
-                .map(WorkingDirectory::Removed)
-                .map(Some);
+            return checkpoint_descriptors::add_removed(
+                context.removed,
+                &directory,
+                &[root.as_bytes(), bytes].concat(),
+            )
+            .map(WorkingDirectory::Removed)
+            .map(Some);
         }
     }
     Ok(path.to_str().is_none().then(|| WorkingDirectory::Path(ByteBuf::from(bytes))))
@@ -301,7 +307,7 @@ fn program_content(context: &mut Context<'_>, task: Task, exe: &Path) -> io::Res
     let index = match known {
         Some(known) => known,
         None => {
-            programs.push(descriptors::program_content(&file, exe.as_os_str().as_bytes())?);
+            programs.push(checkpoint_descriptors::program_content(&file, exe.as_os_str().as_bytes())?);
             programs.len() - 1
         }
     };

@@ -1,6 +1,11 @@
 //! Queries the state that only a process itself can read. All processes are queried in parallel, each with one batch of
 //! injected syscalls.
 
+use checkpoint_memory::KEYS;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::thread_settings::ThreadSettings;
+use checkpoint_model::image::{IntervalTimer, PosixTimer, SignalAction};
+use checkpoint_sandbox::freeze::Frozen;
 use serde_bytes::ByteBuf;
 use sys::inject::{self, Address, Region, Results, Slot, SyscallBatch};
 use sys::libc;
@@ -8,14 +13,7 @@ use sys::proc::Timer;
 use sys::ptrace::{Cause, Stopped};
 
 use super::{ACTION_BYTES, ProcessInfo, SIGNAL_SET_BYTES, SIGNALS, thread};
-use crate::error::{Error, Result};
-use crate::image::{IntervalTimer, PosixTimer, SignalAction};
-use crate::memory::KEYS;
-use crate::process::freeze::Frozen;
-use crate::process::state::ldt;
-use crate::process::state::memory_barriers;
-use crate::process::state::posix_timers;
-use crate::process::state::thread_settings::ThreadSettings;
+use crate::process::state::{ldt, memory_barriers, posix_timers};
 
 /// A process's query before its syscalls have run.
 pub(crate) struct PendingQuery {

@@ -4,16 +4,16 @@ use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
 
+use checkpoint_model::error::{Error, Result};
+use checkpoint_sandbox::freeze::Frozen;
+use checkpoint_sandbox::view::SandboxView;
 use sys::helper_thread::Spare;
 use sys::proc::Task;
 
 use super::status_files::StatusFiles;
 use super::thread::ThreadInfo;
 use super::{ProcessInfo, Unchanged};
-use crate::error::{Error, Result};
-use crate::namespaces::unshared::ThreadNamespaces;
-use crate::process::freeze::Frozen;
-use crate::sandbox::SandboxView;
+use crate::process::unshared::ThreadNamespaces;
 
 /// For a process with more threads than this, thread namespaces are compared only before the freeze, because doing so
 /// doubles the time per thread.

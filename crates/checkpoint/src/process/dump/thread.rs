@@ -5,6 +5,15 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::sync::mpsc;
 
+use checkpoint_model::clocks::Clocks;
+use checkpoint_model::deadline::Deadline;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::thread_settings::{self, ThreadSettings};
+use checkpoint_model::image::{Credentials, Rseq, Scheduling, ThreadFsContext, ThreadImage};
+use checkpoint_model::obstacles::blocker::Blocker;
+use checkpoint_model::obstacles::cause::Cause;
+use checkpoint_sandbox::freeze::Frozen;
+use checkpoint_sandbox::view::SandboxView;
 use serde_bytes::ByteBuf;
 use sys::fd::{self, Compare};
 use sys::inject::{self, Address, Region, Results, Slot, SyscallBatch};
@@ -13,17 +22,8 @@ use sys::process::SchedulingAttributes;
 use sys::ptrace::Stopped;
 use sys::{Pid, libc};
 
-use crate::error::{Error, Result};
-use crate::image::{Credentials, Rseq, Scheduling, ThreadFsContext, ThreadImage};
-use crate::namespaces::unshared::ThreadNamespaces;
-use crate::obstacles::blocker::Blocker;
-use crate::obstacles::cause::Cause;
-use crate::preflight::offer::Clocks;
-use crate::process::deadline::Deadline;
-use crate::process::freeze::Frozen;
 use crate::process::state::seccomp::Filters;
-use crate::process::state::thread_settings::{self, ThreadSettings};
-use crate::sandbox::SandboxView;
+use crate::process::unshared::ThreadNamespaces;
 
 const PR_GET_TID_ADDRESS: i32 = 40;
 /// Bytes that the kernel writes for a thread's name.

@@ -5,14 +5,13 @@ use std::fs::File;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::obstacles::cause::Cause;
+use checkpoint_sandbox::threads::security_labels::{enter_profile, profile};
 use sys::inject::SyscallBatch;
 use sys::libc;
 use sys::proc::Task;
 
-use crate::descriptors;
-use crate::error::{Error, Result};
-use crate::obstacles::cause::Cause;
-use crate::process::state::security_labels::{enter_profile, profile};
 use crate::process::stubs::Stubs;
 
 const STEP: &str = "entering its AppArmor profile";
@@ -23,7 +22,8 @@ pub(crate) fn confine(stubs: &mut Stubs, process: u32, labels: &BTreeMap<u32, St
     let proc = Arc::clone(&stubs.inside.proc);
     // The process may have no /proc below its root directory.
     let tasks = File::open(proc.path(Task::Process(process), "task")).map_err(failed)?;
-    let tasks = descriptors::hand_over(process, stubs.get(process)?.pid, tasks.as_fd(), stubs).map_err(failed)?;
+    let tasks =
+        checkpoint_descriptors::hand_over(process, stubs.get(process)?.pid, tasks.as_fd(), stubs).map_err(failed)?;
     let stub = stubs.get(process)?;
     for (&thread, label) in labels {
         stub.run_on(thread, &enter_profile(tasks, thread, label), STEP)?;

@@ -13,30 +13,29 @@ use std::cell::OnceCell;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 
+use checkpoint_descriptors::Early;
+use checkpoint_descriptors::job::SyscallInjector;
+use checkpoint_memory::KEYS;
+use checkpoint_model::clocks::Clocks;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::{
+    LiveProcess, MemoryFields, PosixTimer, ProcessImage, ProcessState, ThreadImage, TreeImage, WorkingDirectory,
+    thread_settings,
+};
+use checkpoint_model::job::INIT;
+use checkpoint_model::obstacles::cause::{Cause, ProcessAttribute};
+use checkpoint_sandbox::enter::enter_kinds;
+use checkpoint_sandbox::namespaces::restore::CreatedNamespaces;
+use checkpoint_sandbox::view::SandboxView;
 use serde_bytes::ByteBuf;
 use sys::inject::{Address, Slot, SyscallBatch};
 use sys::proc::Task;
 use sys::process::XstateComponent;
 use sys::{fd, libc};
 
-use crate::descriptors::namespace::enter_kinds;
-use crate::descriptors::{self, Early, SyscallInjector};
-use crate::error::{Error, Result};
-use crate::image::{
-    LiveProcess, MemoryFields, PosixTimer, ProcessImage, ProcessState, ThreadImage, TreeImage, WorkingDirectory,
-};
-use crate::memory::KEYS;
-use crate::namespaces::nested::restore::CreatedNamespaces;
-use crate::obstacles::cause::{Cause, ProcessAttribute};
-use crate::preflight::offer::Clocks;
 use crate::process::dump::SIGNAL_SET_BYTES;
-use crate::process::state::ldt;
-use crate::process::state::memory_barriers;
-use crate::process::state::posix_timers;
-use crate::process::state::seccomp;
-use crate::process::state::thread_settings;
+use crate::process::state::{ldt, memory_barriers, posix_timers, seccomp};
 use crate::process::stubs::{Stub, Stubs};
-use crate::sandbox::{INIT, SandboxView};
 
 pub(crate) use confinement::confine;
 pub(crate) use thread::{set_identity, set_same_users};
@@ -228,7 +227,7 @@ pub(crate) fn programs_and_directories(
     let programs = if image.programs.is_empty() {
         Vec::new()
     } else {
-        descriptors::make_programs(&image.programs, stubs.inside.init)?
+        checkpoint_descriptors::make_programs(&image.programs, stubs.inside.init)?
     };
     let (mut openings, mut places) = (Vec::new(), Vec::new());
     for (process, live) in alive(image) {
@@ -404,8 +403,8 @@ fn make_missing_threads(stub: &mut Stub, live: &LiveProcess, inside: &SandboxVie
 /// Has a stub call setns(2) after its fd table was restored.
 fn join_late(stubs: &mut Stubs, process: u32, namespace: BorrowedFd<'_>, kind: i32, what: &'static str) -> Result<()> {
     let pid = stubs.get(process)?.pid;
-    let number =
-        descriptors::hand_over(process, pid, namespace, stubs).map_err(|error| Error::process(process, what, error))?;
+    let number = checkpoint_descriptors::hand_over(process, pid, namespace, stubs)
+        .map_err(|error| Error::process(process, what, error))?;
     let mut batch = SyscallBatch::new();
     batch.require(libc::SYS_setns, &[number.into(), kind.into()]);
     batch.require(libc::SYS_close, &[number.into()]);
@@ -486,7 +485,7 @@ fn check_timer_ids(inside: &SandboxView, timer_ids: u32) -> Result<()> {
         return Ok(());
     }
     Err(Error::rejected(
-        crate::sandbox::INIT,
+        checkpoint_model::job::INIT,
         Cause::TimerId { id: timer_ids - 1, kernel: sys::process::kernel_release() },
     ))
 }
@@ -592,7 +591,7 @@ fn signals_and_timers(number: u32, live: &LiveProcess, frozen_at: Clocks, now: C
             // The timer has expired, and restarts when its signal is delivered. Its phase is unknown, so use a full
             // period.
             0 if is_wall => (0, timer.interval_us),
-            left_us if is_wall => descriptors::advance(left_us, timer.interval_us, passed_us),
+            left_us if is_wall => checkpoint_descriptors::advance(left_us, timer.interval_us, passed_us),
             left_us => (0, left_us),
         };
         if expired > 0 {

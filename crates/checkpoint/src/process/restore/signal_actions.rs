@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use checkpoint_model::error::Result;
+use checkpoint_model::image::{ProcessState, SignalAction, TreeImage};
 use sys::inject::SyscallBatch;
 use sys::libc;
 
-use crate::error::Result;
-use crate::image::{ProcessState, SignalAction, TreeImage};
 use crate::process::dump::{SIGNAL_SET_BYTES, SIGNALS};
 use crate::process::stubs::Stubs;
 

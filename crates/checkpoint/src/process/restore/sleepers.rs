@@ -6,6 +6,13 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
+use checkpoint_memory::sink::MemoryChunk;
+use checkpoint_model::clocks::Clocks;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::layout::{Backing, Layout, ProcessLayout, Protection};
+use checkpoint_model::image::{EarlyThreadImages, ProcessState, Rseq, ThreadImage, TreeImage};
+use checkpoint_model::ranges::Span;
+use checkpoint_sandbox::threads::timed_syscalls;
 use rustc_hash::{FxHashMap, FxHashSet};
 use sys::inject::{self, SyscallBatch};
 use sys::libc;
@@ -14,10 +21,6 @@ use sys::process::XstateComponent;
 use sys::ptrace::{Register, restart};
 
 use super::thread::{Loader, set_registrations};
-use crate::error::{Error, Result};
-use crate::image::{EarlyThreadImages, ProcessState, Rseq, ThreadImage, TreeImage};
-use crate::memory::{Backing, Layout, MemoryChunk, ProcessLayout, Protection, Span};
-use crate::preflight::offer::Clocks;
 use crate::process::stubs::{Stub, Stubs};
 
 /// Threads with a larger rseq area are restored in the pause.
@@ -65,7 +68,8 @@ impl EarlyImages {
             for &number in numbers {
                 let missing = || Error::Image(format!("thread {number} was never copied"));
                 let (mut thread, dumped_at) = self.0.remove(&(process, number)).ok_or_else(missing)?;
-                thread.interrupted = thread.interrupted.map(|call| call.advanced(dumped_at, image.clocks));
+                thread.interrupted =
+                    thread.interrupted.map(|call| timed_syscalls::advanced(call, dumped_at, image.clocks));
                 live.threads.push(thread);
             }
         }

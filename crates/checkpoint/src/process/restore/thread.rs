@@ -2,6 +2,12 @@
 
 use std::cell::OnceCell;
 
+use checkpoint_model::clocks::Clocks;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::namespaces::Namespaces;
+use checkpoint_model::image::{Credentials, LiveProcess, Scheduling, ThreadFsContext, ThreadImage, thread_settings};
+use checkpoint_sandbox::threads::timed_syscalls;
+use checkpoint_sandbox::view::SandboxView;
 use rustc_hash::FxHashMap;
 use sys::inject::{self, Region, SyscallBatch};
 use sys::libc;
@@ -9,15 +15,8 @@ use sys::process::{SchedulingAttributes, XstateComponent};
 use sys::ptrace::{Registers, Stopped, restart};
 
 use super::inside_root;
-use crate::error::{Error, Result};
-use crate::image::{Credentials, LiveProcess, Scheduling, ThreadFsContext, ThreadImage};
-use crate::namespaces::nested::Namespaces;
-use crate::preflight::offer::Clocks;
-use crate::process::state::thread_settings;
-use crate::process::state::timed_syscalls;
 use crate::process::state::xstate;
 use crate::process::stubs::Stub;
-use crate::sandbox::SandboxView;
 
 /// Restores all threads except the main thread; they must already exist. Returns the main thread's image, unless it has
 /// exited, and the syscalls that restore its settings and credentials. The caller runs those and then loads its

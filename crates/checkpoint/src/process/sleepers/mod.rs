@@ -8,7 +8,7 @@
 //! that other threads can change (`attributes`). Any difference means a full dump.
 //!
 //! The sleepers have a `tracer` thread of their own, so that a wake-up doesn't wait for the copying of memory. It
-//! coordinates with freezes through [`super::watched`]. The target's side is `restore::sleepers`.
+//! coordinates with freezes through [`checkpoint_sandbox::threads::watched`]. The target's side is `restore::sleepers`.
 
 mod attributes;
 mod tracer;
@@ -18,16 +18,16 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use checkpoint_model::deadline::Deadline;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::EarlyThreadImages;
+use checkpoint_model::image::thread_settings::ThreadSettings;
+use checkpoint_sandbox::freeze::exec_guard::ExecGuard;
+use checkpoint_sandbox::view::SandboxView;
 use sys::Pid;
 use sys::inject::Region;
 
-use super::deadline::Deadline;
-use super::exec_guard::ExecGuard;
 use super::state::seccomp::Filters;
-use super::state::thread_settings::ThreadSettings;
-use crate::error::{Error, Result};
-use crate::image::EarlyThreadImages;
-use crate::sandbox::SandboxView;
 use tracer::{Dumped, Tracer};
 
 /// The longest time for which a sleeper that has woken up waits to be detached.

@@ -6,6 +6,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
 
+use checkpoint_model::deadline::Deadline;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::thread_settings::ThreadSettings;
+use checkpoint_model::image::{EarlyThreadImages, InterruptedCall, ThreadImage};
+use checkpoint_model::job::{INIT, REGION_AT};
+use checkpoint_model::parallel;
+use checkpoint_sandbox::freeze::interruption;
+use checkpoint_sandbox::view::SandboxView;
 use sys::fd::{self, Compare};
 use sys::inject::{Region, THREADS_AT_ONCE};
 use sys::proc::Task;
@@ -13,18 +21,10 @@ use sys::ptrace::{self, Cause, Register, Registers, Seized, Stopped, Waiting, re
 use sys::{Pid, libc};
 
 use super::attributes::{AttributeFiles, Attributes};
-use crate::error::{Error, Result};
-use crate::image::{EarlyThreadImages, InterruptedCall, ThreadImage};
-use crate::memory::REGION_AT;
-use crate::namespaces::unshared::ThreadNamespaces;
-use crate::parallel;
-use crate::process::deadline::Deadline;
 use crate::process::dump::{ThreadDump, ThreadInfo};
-use crate::process::interruption;
 use crate::process::state::robust_futexes;
 use crate::process::state::seccomp::Filters;
-use crate::process::state::thread_settings::ThreadSettings;
-use crate::sandbox::{INIT, SandboxView};
+use crate::process::unshared::ThreadNamespaces;
 
 /// How long a sleeper may take to stop. It only needs a CPU for that.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);

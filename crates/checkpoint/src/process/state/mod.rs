@@ -17,13 +17,13 @@
 
 pub(crate) mod ldt;
 pub(crate) mod memory_barriers;
-pub(crate) mod partial_syscalls;
 pub(crate) mod posix_timers;
-pub(crate) mod restarted_timeouts;
 pub(crate) mod robust_futexes;
 pub mod seccomp;
-pub(crate) mod security_labels;
 pub(crate) mod semaphore_undo;
-pub mod thread_settings;
-pub(crate) mod timed_syscalls;
 pub(crate) mod xstate;
+
+/// Per-thread settings from prctl(2) and personality(2), which new threads inherit.
+pub mod thread_settings {
+    pub use checkpoint_model::image::thread_settings::ThreadSettings;
+}

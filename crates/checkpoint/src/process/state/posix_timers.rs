@@ -5,13 +5,12 @@
 //! expiration. The kernel then sends the signal again and counts overruns from that time. This happens on the target,
 //! or on the source if the migration is aborted.
 
+use checkpoint_model::clocks::Clocks;
+use checkpoint_model::image::PosixTimer;
 use serde_bytes::ByteBuf;
 use sys::inject::{self, Region, SyscallBatch};
 use sys::libc;
 use sys::ptrace::Stopped;
-
-use crate::image::PosixTimer;
-use crate::preflight::offer::Clocks;
 
 /// Bytes of the kernel's signal set.
 pub(crate) const SIGNAL_SET_BYTES: usize = 8;

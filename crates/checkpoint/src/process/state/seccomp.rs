@@ -7,15 +7,15 @@
 
 use std::io;
 
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::ThreadImage;
 use serde_bytes::ByteBuf;
 use sys::inject::SyscallBatch;
 use sys::libc;
 use sys::process::seccomp::Instruction;
 use sys::ptrace::Stopped;
 
-use crate::error::{Error, Result};
-pub use crate::image::Filter;
-use crate::image::ThreadImage;
+pub use checkpoint_model::image::Filter;
 
 /// The seccomp filters of a job, without duplicates.
 #[derive(Debug)]

@@ -6,14 +6,14 @@
 
 use std::io;
 
+use checkpoint_descriptors::job::SyscallInjector;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::sysv::SystemV;
+use checkpoint_model::image::{NamespaceContent, OwnNamespace, ProcessImage, ProcessState};
 use sys::inject::{Results, Slot, SyscallBatch};
 use sys::{Pid, fd, libc};
 
-use crate::descriptors::SyscallInjector;
-use crate::error::{Error, Result};
-use crate::image::{NamespaceContent, OwnNamespace, ProcessImage, ProcessState};
 use crate::image_extension::Adjustment;
-use crate::sysv::SystemV;
 
 const NO_WAIT: i16 = 0o4000;
 const UNDO: i16 = 0x1000;

@@ -5,11 +5,10 @@
 
 use std::borrow::Cow;
 
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::job::INIT;
+use checkpoint_model::obstacles::cause::Cause;
 use sys::process::XstateComponent;
-
-use crate::error::{Error, Result};
-use crate::obstacles::cause::Cause;
-use crate::sandbox::INIT;
 
 /// The header's bitmap of components that aren't in their initial state.
 const IN_USE_AT: usize = 512;

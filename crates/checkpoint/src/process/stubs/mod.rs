@@ -13,23 +13,22 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
+use checkpoint_descriptors::job::SyscallInjector;
+use checkpoint_memory::{Argument, Batch};
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::layout::{Area, Backing, KernelArea, ProcessLayout};
+use checkpoint_model::image::namespaces::{Level, Namespaces};
+use checkpoint_model::image::{Credentials, Rseq, SignalAction};
+use checkpoint_model::job::{INIT, REGION_AT};
+use checkpoint_model::obstacles::cause::{Cause, ProcessAttribute};
+use checkpoint_sandbox::namespaces::restore::Mounts;
+use checkpoint_sandbox::view::SandboxView;
 use rustc_hash::FxHashSet;
-use sys::Pid;
 use sys::inject::{Region, Results, Slot, SyscallBatch};
-use sys::libc;
 use sys::proc::Task;
 use sys::process::clone::CloneArguments;
 use sys::ptrace::{Seized, Stopped};
-
-use crate::descriptors::SyscallInjector;
-use crate::error::{Error, Result};
-use crate::image::{Credentials, Rseq, SignalAction};
-use crate::memory::REGION_AT;
-use crate::memory::{self, Area, Argument, Backing, Batch, KernelArea, ProcessLayout};
-use crate::namespaces::nested::restore::Mounts;
-use crate::namespaces::nested::{Level, Namespaces};
-use crate::obstacles::cause::{Cause, ProcessAttribute};
-use crate::sandbox::{INIT, SandboxView};
+use sys::{Pid, libc};
 
 /// The PID of a PID namespace's init, whose exit kills all other processes in that namespace.
 pub(crate) const NAMESPACE_INIT: u32 = 1;
@@ -601,7 +600,7 @@ fn kernel_areas(layout: &ProcessLayout) -> Vec<(u64, u64)> {
     layout.areas.iter().filter(is_kernels).map(|area| (area.start, area.end)).collect()
 }
 
-impl memory::Stubs for Stubs {
+impl checkpoint_memory::Stubs for Stubs {
     fn pid(&self, process: u32) -> Option<Pid> {
         self.stubs.get(&process).map(|stub| stub.pid)
     }

@@ -5,6 +5,11 @@ use std::io;
 use std::os::fd::{OwnedFd, RawFd};
 use std::time::{Duration, Instant};
 
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::Rseq;
+use checkpoint_model::image::layout::Area;
+use checkpoint_model::job::REGION_AT;
+use checkpoint_model::obstacles::cause::Cause;
 use sys::inject::{self, Region, Results, SyscallBatch};
 use sys::libc;
 use sys::memory::vm;
@@ -14,10 +19,6 @@ use sys::process::clone::CloneArguments;
 use sys::ptrace::{Seized, Stopped};
 
 use super::{EarlyThreads, FIRST_STOP_TIMEOUT, NAMESPACE_INIT, Stub, clone, overlaps, step};
-use crate::error::{Error, Result};
-use crate::image::Rseq;
-use crate::memory::{Area, REGION_AT};
-use crate::obstacles::cause::Cause;
 use crate::process::state::robust_futexes;
 
 /// The end of the user address space.

@@ -8,6 +8,7 @@
 //! structures get their offsets as constants instead of CO-RE relocations.
 
 mod device_filter;
+pub(crate) mod kernel_memory;
 pub(crate) mod map;
 mod object;
 mod program;

@@ -21,14 +21,15 @@ mod self_test;
 use std::io;
 
 use self::iterators::Iterators;
-pub use self::iterators::SocketDescriptor;
 use self::layout::Layout;
+use crate::Pid;
+use crate::net::ebpf::kernel_memory::KernelMemory;
+
+pub use self::iterators::SocketDescriptor;
 pub use self::loopback::{Handshake, Injector, Loopback};
 pub use self::record::{Record, Role, SocketAddress, Variables};
-use crate::Pid;
 #[doc(hidden)]
 pub use crate::compat::assembler::complete_handshake;
-use crate::kernel_memory::KernelMemory;
 
 /// Checks that this kernel's TCP sockets can migrate.
 ///

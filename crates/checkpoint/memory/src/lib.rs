@@ -1,0 +1,71 @@
+//! Transfers a job's memory: pre-copy with dirty page tracking on the source, and writing into stubs on the target.
+//!
+//! The source's [`Tracker`] sends [`Layout`]s (the mappings) and [`MemoryChunk`]s (their content) through a
+//! [`MemorySink`] to the target's [`Filler`].
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `layout`, `ranges` | the layout format, and sets of address ranges |
+//! | `tracker`, `policy`, `stop` | pre-copy rounds, and the decision to freeze |
+//! | `address_space`, `reader`, `clean_ranges`, `pte_markers`, `direct_io` | finding and reading dirty pages |
+//! | `excerpt` | sampling pages for a prediction |
+//! | `areas`, `flags`, `files` | classifying mappings, their flags and their files |
+//! | `shared_objects`, `hugetlb`, `cow` | shared memory, huge pages, and pages shared since a fork |
+//! | `filler`, `placement`, `mapping`, `deferred`, `reopened`, `stubs` | creating and filling the mappings on the target |
+//!
+//! Invariants:
+//! - A page that isn't sent reads on the target as its backing: zeros, or the file's bytes.
+//! - The target's content depends only on the sequence of layouts and chunks, so the source always knows it
+//!   ([`ProcessLayout::kept`] is computed on both sides).
+//! - Tracking leaves nothing behind. The job can see it only in `/proc`, and in an extended attribute of large shared
+//!   memory files (`shared_objects::tripwire`).
+//!
+//! Limits:
+//! - Shared mappings of named files aren't copied. The file must be on the target by the time of the restore.
+//! - NUMA policies aren't preserved, nor is overcommit accounting of mappings that are no longer writable.
+//! - Shared memory that is small, uses huge pages or is mapped outside the job is read entirely during the pause. So is
+//!   shared memory whose tracking was interrupted after the last round began (`shared_objects::tracking`).
+//! - During tracking, the kernel doesn't merge a new mapping with its neighbors, so mremap(2) of both at once fails.
+//! - Flags set by madvise(2), mlock(2) or mseal(2) during pre-copy can be lost; see `flags`.
+
+#![allow(missing_docs, reason = "items are public only for the other layers of `checkpoint`")]
+
+mod address_space;
+mod areas;
+mod clean_ranges;
+mod cow;
+mod deferred;
+mod direct_io;
+mod excerpt;
+mod files;
+mod filler;
+mod flags;
+mod hugetlb;
+mod mapping;
+mod placement;
+mod policy;
+pub mod postcopy;
+mod pte_markers;
+mod reopened;
+mod shared_objects;
+pub mod sink;
+mod stop;
+mod stubs;
+mod tracker;
+pub mod vdso;
+
+pub use crate::sink::reader::UnreadBatch;
+pub use areas::blockers;
+pub use areas::{Obstacle, obstacles};
+pub use files::{FileMapping, file_mappings};
+pub use filler::Filler;
+pub use flags::may_lose_protection;
+pub use mapping::KEYS;
+pub use placement::Placement;
+pub use policy::{Budget, Next, Policy, Reason};
+pub use stop::StopProcess;
+pub use stubs::{Argument, Batch, Call, MAX_CALLS, MAX_DATA, Stubs};
+pub use tracker::{Inject, Tracker};
+
+/// Bytes in a page.
+const PAGE: u64 = 4096;

@@ -1,0 +1,35 @@
+//! A job's clocks, and the offsets with which they continue on a target.
+
+use serde::{Deserialize, Serialize};
+
+/// Clock readings inside the job's time namespace, in nanoseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Clocks {
+    /// CLOCK_MONOTONIC.
+    pub monotonic_ns: i64,
+    /// CLOCK_BOOTTIME.
+    pub boottime_ns: i64,
+    /// CLOCK_REALTIME.
+    pub realtime_ns: i64,
+}
+
+/// The offsets of the job's time namespace from the node's clocks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockOffsets {
+    /// Added to CLOCK_MONOTONIC, in nanoseconds.
+    pub monotonic_ns: i64,
+    /// Added to CLOCK_BOOTTIME, in nanoseconds.
+    pub boottime_ns: i64,
+}
+
+impl ClockOffsets {
+    /// Computes offsets with which the job's clocks continue from readings just taken on another node.
+    ///
+    /// The caller should add the possible transfer delay to the readings: a clock may jump forward, but never back.
+    pub fn continuing(clocks: Clocks) -> ClockOffsets {
+        ClockOffsets {
+            monotonic_ns: clocks.monotonic_ns - sys::process::clock_ns(sys::libc::CLOCK_MONOTONIC),
+            boottime_ns: clocks.boottime_ns - sys::process::clock_ns(sys::libc::CLOCK_BOOTTIME),
+        }
+    }
+}

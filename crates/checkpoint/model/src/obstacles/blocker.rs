@@ -1,0 +1,54 @@
+//! A cause that prevents a migration, with the place in the job where it was found.
+
+use std::fmt;
+
+use crate::obstacles::cause::Cause;
+use crate::obstacles::move_obstacle::MoveObstacle;
+
+/// One resource of one process that prevents a migration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Blocker {
+    /// The PID of the process in the job; 1 for a resource of the job as a whole.
+    pub pid: u32,
+    /// The resource: "fd 7", "mapping 7f00-7f01 /dev/fuse", "process".
+    pub what: String,
+    /// Why it prevents the migration.
+    pub cause: Cause,
+}
+
+impl Blocker {
+    /// A blocker in a resource of a process.
+    pub fn new(pid: u32, what: impl Into<String>, cause: Cause) -> Blocker {
+        Blocker { pid, what: what.into(), cause }
+    }
+
+    /// A blocker in the process itself.
+    pub fn process(pid: u32, cause: Cause) -> Blocker {
+        Blocker::new(pid, "process", cause)
+    }
+}
+
+/// Formats the process, the resource and the cause, without a remedy.
+impl fmt::Display for Blocker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "process {}: {}: {}", self.pid, self.what, self.cause)
+    }
+}
+
+/// The text includes the remedy. Daemons of earlier releases recognize a transient cause by "try again".
+impl From<&Blocker> for MoveObstacle {
+    fn from(Blocker { pid, what, cause }: &Blocker) -> MoveObstacle {
+        let why = match cause.remedy() {
+            Some(remedy) => format!("{cause}; {remedy}"),
+            None if cause.is_transient() => format!("{cause}; try again"),
+            None => cause.to_string(),
+        };
+        MoveObstacle::new(*pid, what, why)
+    }
+}
+
+/// Converts blockers to their text form.
+pub fn untyped(blockers: &[Blocker]) -> Vec<MoveObstacle> {
+    blockers.iter().map(MoveObstacle::from).collect()
+}

@@ -1,0 +1,5 @@
+//! TODO
+
+pub mod blocker;
+pub mod cause;
+pub mod move_obstacle;

@@ -1,0 +1,191 @@
+//! Recreates nested namespaces and their mounts. `stubs` moves processes into them.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use checkpoint_model::image::namespaces::{FileSystem, Mount, MountNamespace, MountOrigin, Namespaces};
+use sys::namespaces::helper_process::{self, UserMaps};
+use sys::namespaces::mounts::{self, Propagation};
+use sys::{Pid, libc};
+
+use super::mount_tree::{self, root};
+use super::scan::is_in_memory;
+use crate::enter::enter_namespace;
+
+/// The namespaces and file systems created on the target, by their inodes and devices on the source.
+#[derive(Debug, Default)]
+pub struct CreatedNamespaces {
+    users: HashMap<u64, OwnedFd>,
+    others: HashMap<u64, OwnedFd>,
+    mounts: HashMap<u64, CreatedMounts>,
+    /// A helper mount namespace that holds one mount of each created file system, without submounts.
+    store: Option<OwnedFd>,
+    systems: HashMap<(u32, u32), OwnedFd>,
+    /// The number of mount namespaces created so far.
+    count: u32,
+}
+
+#[derive(Debug)]
+struct CreatedMounts {
+    of: MountNamespace,
+    file: OwnedFd,
+    /// A serial number, which changes when the namespace is recreated.
+    number: u32,
+}
+
+/// A mount namespace to join.
+#[derive(Debug, Clone, Copy)]
+pub struct Mounts<'a> {
+    /// The namespace.
+    pub file: BorrowedFd<'a>,
+    /// A serial number that distinguishes it from other namespaces, including earlier versions of itself.
+    pub number: u32,
+}
+
+fn during(what: String) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
+}
+
+impl CreatedNamespaces {
+    /// Creates new namespaces, and recreates mount namespaces whose mounts have changed. `processes` opens an existing
+    /// PID namespace by its inode.
+    pub fn make(
+        &mut self,
+        wanted: &Namespaces,
+        init: Pid,
+        processes: &dyn Fn(u64) -> Option<OwnedFd>,
+    ) -> io::Result<()> {
+        for user in wanted.users.iter().filter(|user| !user.user_map.is_empty()) {
+            if self.users.contains_key(&user.inode) {
+                continue;
+            }
+            let parent = self.users.get(&user.parent).map(AsFd::as_fd);
+            let maps = UserMaps {
+                users: user.user_map.clone(),
+                groups: user.group_map.clone(),
+                denies_setgroups: user.denies_setgroups,
+            };
+            // The creator's GID isn't recorded, but it has to be mapped in the parent namespace.
+            let group = match user.parent {
+                0 => 0,
+                parent => {
+                    let map = wanted.users.iter().find(|user| user.inode == parent).map(|user| user.group_map.as_str());
+                    map.and_then(|map| map.split_whitespace().next()?.parse().ok()).unwrap_or(0)
+                }
+            };
+            let made = helper_process::make_user_namespace(parent, (user.owner, group), &maps);
+            self.users.insert(user.inode, made.map_err(during("creating a user namespace".into()))?);
+        }
+        for other in &wanted.others {
+            if !self.others.contains_key(&other.inode) {
+                let made =
+                    helper_process::make_namespace(other.kind, self.users.get(&other.owner).map(AsFd::as_fd), None);
+                self.others.insert(other.inode, made.map_err(during("creating a namespace".into()))?);
+            }
+        }
+        for system in &wanted.file_systems {
+            if !self.systems.contains_key(&system.device) {
+                let made = self.make_system(system, init, processes);
+                let made = made.map_err(during(format!("creating a {} file system", system.kind)))?;
+                self.systems.insert(system.device, made);
+            }
+        }
+        for namespace in &wanted.mounts {
+            if self.mounts.get(&namespace.inode).is_none_or(|made| made.of != *namespace) {
+                self.make_mounts(namespace, init)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn make_mounts(&mut self, namespace: &MountNamespace, init: Pid) -> io::Result<()> {
+        let jobs = File::open(format!("/proc/{init}/ns/mnt"))?;
+        let owner = self.users.get(&namespace.owner).map(AsFd::as_fd);
+        let file = helper_process::make_namespace(libc::CLONE_NEWNS, owner, Some(jobs.as_fd()))
+            .map_err(during("creating a mount namespace".into()))?;
+        let own = namespace.mounts.iter().map(|mount| self.copy_of(mount)).collect::<io::Result<_>>()?;
+        mount_tree::build(file.as_fd(), &namespace.mounts, own)?;
+        self.count += 1;
+        let made = CreatedMounts { of: namespace.clone(), file, number: self.count };
+        self.mounts.insert(namespace.inode, made);
+        Ok(())
+    }
+
+    /// Clones a detached mount from one of the created file systems.
+    fn copy_of(&self, mount: &Mount) -> io::Result<Option<OwnedFd>> {
+        let MountOrigin::Own { device, root } = &mount.shows else { return Ok(None) };
+        let (Some(system), Some(store)) = (self.systems.get(device), &self.store) else {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "a mount refers to an unknown file system"));
+        };
+        let path = root.strip_prefix(b"/").unwrap_or(root);
+        enter_namespace(store.as_fd(), libc::CLONE_NEWNS, || {
+            mount_tree::create_mount_point(system.as_fd(), path, mount.is_file)?;
+            mounts::copy(system.as_fd(), path, false)
+        })
+        .map(Some)
+        .map_err(during(format!("mounting {}", String::from_utf8_lossy(&mount.place))))
+    }
+
+    fn make_system(
+        &mut self,
+        system: &FileSystem,
+        init: Pid,
+        processes: &dyn Fn(u64) -> Option<OwnedFd>,
+    ) -> io::Result<OwnedFd> {
+        // A read-only tmpfs is mounted writable until its files are restored.
+        let options: Vec<&[u8]> =
+            system.options.split(|byte| *byte == b',').filter(|option| *option != b"ro").collect();
+        let options = if is_in_memory(system) { options.join(&b',') } else { system.options.to_vec() };
+        let make = || mounts::make(&system.kind, &system.source, &options);
+        let made = match system.kind.as_str() {
+            "proc" => {
+                let namespace = match system.namespace {
+                    0 => File::open(format!("/proc/{init}/ns/pid"))?.into(),
+                    inode => processes(inode).ok_or_else(|| io::Error::other("its PID namespace has no process"))?,
+                };
+                helper_process::run_in_pid_namespace(namespace.as_fd(), make)
+            }
+            "sysfs" | "mqueue" => {
+                let (name, kind) =
+                    if system.kind == "sysfs" { ("net", libc::CLONE_NEWNET) } else { ("ipc", libc::CLONE_NEWIPC) };
+                let jobs = File::open(format!("/proc/{init}/ns/{name}"))?;
+                let namespace = self.others.get(&system.namespace).map_or(jobs.as_fd(), AsFd::as_fd);
+                enter_namespace(namespace, kind, make)
+            }
+            _ => make(),
+        }?;
+        if self.store.is_none() {
+            let store = helper_process::make_namespace(libc::CLONE_NEWNS, None, None)?;
+            enter_namespace(store.as_fd(), libc::CLONE_NEWNS, || {
+                mounts::set_propagation(root()?.as_fd(), Propagation::Private, true)
+            })?;
+            self.store = Some(store);
+        }
+        if let Some(store) = &self.store {
+            enter_namespace(store.as_fd(), libc::CLONE_NEWNS, || mounts::attach(made.as_fd(), root()?.as_fd(), b""))?;
+        }
+        Ok(made)
+    }
+
+    /// A created mount namespace, by its inode on the source.
+    pub fn mounts(&self, inode: u64) -> Option<Mounts<'_>> {
+        self.mounts.get(&inode).map(|made| Mounts { file: made.file.as_fd(), number: made.number })
+    }
+
+    /// A created user namespace, by its inode on the source.
+    pub fn users(&self, inode: u64) -> Option<BorrowedFd<'_>> {
+        self.users.get(&inode).map(AsFd::as_fd)
+    }
+
+    /// A created UTS, IPC or network namespace, by its inode on the source.
+    pub fn other(&self, inode: u64) -> Option<BorrowedFd<'_>> {
+        self.others.get(&inode).map(AsFd::as_fd)
+    }
+
+    /// The root of a created file system, without submounts.
+    pub fn system(&self, device: (u32, u32)) -> Option<BorrowedFd<'_>> {
+        self.systems.get(&device).map(AsFd::as_fd)
+    }
+}

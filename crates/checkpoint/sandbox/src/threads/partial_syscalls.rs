@@ -1,0 +1,271 @@
+//! Completes system calls that the freeze interrupted after a partial transfer.
+//!
+//! Programs rely on a blocking write(2), or a recv(2) with `MSG_WAITALL`, to transfer everything unless a signal
+//! handler runs. A ptrace stop, however, makes such a call return a short count, and restarting it would repeat the
+//! transferred part. So the thread is redirected to a trampoline that repeats the call for the remainder, adds the two
+//! results, and jumps back to the program:
+//!
+//! ```text
+//! | code page, r-x: an array of equal slots | data pages, rw-: the parameters of each slot |
+//! ```
+//!
+//! The trampoline pages become part of the process and migrate with it. A thread that is stopped again inside a slot
+//! continues in another slot. A slot is free once its thread has left it. The pages are never unmapped, and are
+//! recognized by their code.
+
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::AsFd;
+
+use checkpoint_model::job::REGION_AT;
+use sys::inject::{Region, SyscallBatch};
+use sys::memory::vm::{self, Remote};
+use sys::ptrace::{Register, Registers, Stopped};
+use sys::{Pid, fd, libc, process, socket};
+
+use crate::terminals;
+
+const PAGE: u64 = 4096;
+const SLOTS: u64 = 16;
+/// Bytes of a slot's code and of its data.
+const CODE_BYTES: u64 = 64;
+const DATA_BYTES: u64 = 512;
+const DATA_PAGES: u64 = SLOTS * DATA_BYTES / PAGE;
+/// Offsets within a slot's data.
+const DONE: u64 = 0;
+const SECOND: u64 = 8;
+const THIRD: u64 = 16;
+const RETURN_ADDRESS: u64 = 24;
+const BUSY: u64 = 32;
+const MESSAGE: u64 = 48;
+const IOVECS: u64 = 112;
+/// The number of iovecs that fit into a slot.
+const IOVECS_MAX: usize = ((DATA_BYTES - IOVECS) / IOVEC_BYTES) as usize;
+/// struct iovec, struct msghdr.
+const IOVEC_BYTES: u64 = 16;
+const MESSAGE_BYTES: usize = 56;
+
+/// The remainder of a partial call.
+#[derive(Debug)]
+struct Remainder {
+    number: i64,
+    /// The second and third argument of the repeated call, unless it uses iovecs.
+    arguments: [u64; 2],
+    /// The remaining iovecs, as (address, length).
+    iovecs: Option<Vec<(u64, u64)>>,
+}
+
+/// If a thread was stopped after a partial transfer, arranges for it to finish the call when it resumes. `pid` is its
+/// process.
+pub(crate) fn finish_later(pid: Pid, stopped: &mut Stopped) -> io::Result<()> {
+    let mut registers = stopped.registers()?;
+    let Some(rest) = remainder_of(pid, &registers)? else { return Ok(()) };
+    let mask = stopped.signal_mask()?;
+    let Some(slot) = free_slot(pid, stopped)? else { return Ok(()) };
+    let mut data = vec![0; DATA_BYTES as usize];
+    let mut put = |at: u64, word: u64| data[at as usize..][..8].copy_from_slice(&word.to_ne_bytes());
+    put(DONE, registers.result().cast_unsigned());
+    put(SECOND, registers.get(Register::Rsi));
+    put(THIRD, registers.get(Register::Rdx));
+    put(RETURN_ADDRESS, registers.get(Register::Rip));
+    put(BUSY, 1);
+    let [mut second, mut third] = rest.arguments;
+    if let Some(iovecs) = &rest.iovecs {
+        for (index, (address, length)) in (0..).zip(iovecs) {
+            put(IOVECS + index * IOVEC_BYTES, *address);
+            put(IOVECS + index * IOVEC_BYTES + 8, *length);
+        }
+        let (list, count) = (slot.data + IOVECS, iovecs.len() as u64);
+        if rest.number == libc::SYS_writev {
+            (second, third) = (list, count);
+        } else {
+            // Set msg_iov and msg_iovlen. The peer's address and the control messages were sent with the first part.
+            put(MESSAGE + 16, list);
+            put(MESSAGE + 24, count);
+            (second, third) = (slot.data + MESSAGE, registers.get(Register::Rdx));
+        }
+    }
+    write(pid, slot.data, &data)?;
+    registers.set(Register::Rsi, second);
+    registers.set(Register::Rdx, third);
+    registers.set(Register::Rax, rest.number.cast_unsigned());
+    registers.set(Register::OrigRax, u64::MAX);
+    registers.set(Register::Rip, slot.code);
+    stopped.set_state(registers, mask)
+}
+
+/// The remainder of the thread's system call, if that returned a short count.
+fn remainder_of(pid: Pid, registers: &Registers) -> io::Result<Option<Remainder>> {
+    let (Some(number), Ok(done @ 1..)) = (registers.call(), u64::try_from(registers.result())) else { return Ok(None) };
+    let [descriptor, second, third, fourth, ..] = registers.call_arguments();
+    let flags = |word: u64| (word & 0xffff_ffff) as i32;
+    const MAY_BE_SHORT: i32 =
+        libc::MSG_DONTWAIT | libc::MSG_OOB | libc::MSG_PEEK | libc::MSG_TRUNC | libc::MSG_ERRQUEUE;
+    let waits = |flags: i32, receives: bool| flags & MAY_BE_SHORT == 0 && (!receives || flags & libc::MSG_WAITALL != 0);
+    let iovecs = match number {
+        libc::SYS_write => None,
+        libc::SYS_sendto if waits(flags(fourth), false) => None,
+        libc::SYS_recvfrom if waits(flags(fourth), true) => None,
+        libc::SYS_writev => Some((second, third)),
+        libc::SYS_sendmsg | libc::SYS_recvmsg if waits(flags(third), number == libc::SYS_recvmsg) => {
+            let mut header = [0; MESSAGE_BYTES];
+            read(pid, second, &mut header)?;
+            let word = |index: usize| u64::from_ne_bytes(std::array::from_fn(|byte| header[index * 8 + byte]));
+            // A caller that receives control messages needs them together with their data, so the short count stands.
+            if number == libc::SYS_recvmsg && word(5) != 0 {
+                return Ok(None);
+            }
+            Some((word(2), word(3)))
+        }
+        _ => return Ok(None),
+    };
+    let rest = match iovecs {
+        None if done < third => Remainder { number, arguments: [second + done, third - done], iovecs: None },
+        None => return Ok(None),
+        Some((list, count)) => {
+            let Some(iovecs) = iovecs_left(pid, list, count, done)? else { return Ok(None) };
+            Remainder { number, arguments: [0; 2], iovecs: Some(iovecs) }
+        }
+    };
+    Ok(is_blocking_stream(pid, flags(descriptor))?.then_some(rest))
+}
+
+/// The iovecs that remain after `done` bytes; `None` if there are none or too many for a slot.
+fn iovecs_left(pid: Pid, list: u64, count: u64, done: u64) -> io::Result<Option<Vec<(u64, u64)>>> {
+    let Some(count) = usize::try_from(count).ok().filter(|count| *count <= libc::UIO_MAXIOV as usize) else {
+        return Ok(None);
+    };
+    let mut bytes = vec![0; count * IOVEC_BYTES as usize];
+    read(pid, list, &mut bytes)?;
+    let words = bytes.chunks_exact(8).map(|word| u64::from_ne_bytes(std::array::from_fn(|byte| word[byte])));
+    let words: Vec<u64> = words.collect();
+    let mut iovecs: VecDeque<(u64, u64)> = words.chunks_exact(2).map(|part| (part[0], part[1])).collect();
+    let mut done = done;
+    while let Some((address, length)) = iovecs.pop_front() {
+        if done < length {
+            iovecs.push_front((address + done, length - done));
+            break;
+        }
+        done -= length;
+    }
+    Ok((1..=IOVECS_MAX).contains(&iovecs.len()).then(|| iovecs.into()))
+}
+
+/// Whether a file descriptor is a blocking pipe, terminal or stream socket.
+fn is_blocking_stream(pid: Pid, descriptor: i32) -> io::Result<bool> {
+    let file = process::fetch_descriptor(pid, descriptor)?;
+    if fd::status_flags(file.as_fd())? & libc::O_NONBLOCK != 0 {
+        return Ok(false);
+    }
+    let status = fd::status(file.as_fd())?;
+    Ok(match status.file_type() {
+        libc::S_IFIFO => true,
+        libc::S_IFCHR => terminals::end(status.special).is_some(),
+        libc::S_IFSOCK => socket::int_option(file.as_fd(), libc::SOL_SOCKET, libc::SO_TYPE)? == libc::SOCK_STREAM,
+        _ => false,
+    })
+}
+
+/// Addresses of a slot.
+struct Slot {
+    code: u64,
+    data: u64,
+}
+
+fn slots(code: u64) -> impl Iterator<Item = Slot> {
+    (0..SLOTS).map(move |index| Slot { code: code + index * CODE_BYTES, data: code + PAGE + index * DATA_BYTES })
+}
+
+/// Finds a free slot, mapping new trampoline pages if necessary.
+fn free_slot(pid: Pid, stopped: &mut Stopped) -> io::Result<Option<Slot>> {
+    let page = code_page();
+    for mapping in vm::maps(pid)? {
+        let is_candidate =
+            mapping.execute && !mapping.write && mapping.inode == 0 && mapping.end - mapping.start == PAGE;
+        let mut found = vec![0; page.len()];
+        if !is_candidate || read(pid, mapping.start, &mut found).is_err() || found != page {
+            continue;
+        }
+        for slot in slots(mapping.start) {
+            let mut busy = [0; 8];
+            read(pid, slot.data + BUSY, &mut busy)?;
+            if busy == [0; 8] {
+                return Ok(Some(slot));
+            }
+        }
+    }
+    Ok(slots(install(pid, stopped, &page)?).next())
+}
+
+/// Maps the trampoline pages, and returns their address.
+fn install(pid: Pid, stopped: &mut Stopped, page: &[u8]) -> io::Result<u64> {
+    let region = Region::install(stopped, REGION_AT, true)?;
+    let made = (|| {
+        let mut batch = SyscallBatch::new();
+        let protection = libc::PROT_READ | libc::PROT_WRITE;
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+        let length = (1 + DATA_PAGES) * PAGE;
+        let arguments = [0.into(), length.into(), protection.into(), flags.into(), (-1).into(), 0.into()];
+        let mapped = batch.require(libc::SYS_mmap, &arguments);
+        let start = batch.run(stopped, region)?.get(mapped)?;
+        write(pid, start, page)?;
+        let mut batch = SyscallBatch::new();
+        let protection = libc::PROT_READ | libc::PROT_EXEC;
+        batch.require(libc::SYS_mprotect, &[start.into(), PAGE.into(), protection.into()]);
+        batch.run(stopped, region)?;
+        Ok(start)
+    })();
+    region.remove(stopped)?;
+    made
+}
+
+/// The code of all slots.
+fn code_page() -> Vec<u8> {
+    let mut page = Vec::new();
+    for slot in slots(0) {
+        page.extend_from_slice(&slot_code(slot.code, slot.data));
+    }
+    page
+}
+
+/// The machine code of a slot. Like a system call, it preserves all registers except rax, rcx and r11.
+fn slot_code(code: u64, data: u64) -> [u8; CODE_BYTES as usize] {
+    let mut bytes: Vec<u8> = Vec::new();
+    // Emits an instruction with a RIP-relative reference to a word of the slot's data, followed by the bytes `after`.
+    let with_word = |bytes: &mut Vec<u8>, instruction: &[u8], word: u64, after: &[u8]| {
+        bytes.extend_from_slice(instruction);
+        let end = code + bytes.len() as u64 + 4 + after.len() as u64;
+        let distance = u32::try_from(data + word - end).unwrap_or_default();
+        bytes.extend_from_slice(&distance.to_le_bytes());
+        bytes.extend_from_slice(after);
+    };
+    bytes.extend_from_slice(&[0x0f, 0x05]); // syscall
+    bytes.extend_from_slice(&[0x48, 0x85, 0xc0]); // test rax, rax
+    bytes.extend_from_slice(&[0x7e, 0x09]); // jle 1f
+    with_word(&mut bytes, &[0x48, 0x03, 0x05], DONE, &[]); // add rax, [done]
+    bytes.extend_from_slice(&[0xeb, 0x07]); // jmp 2f
+    with_word(&mut bytes, &[0x48, 0x8b, 0x05], DONE, &[]); // 1: mov rax, [done]
+    with_word(&mut bytes, &[0x48, 0x8b, 0x35], SECOND, &[]); // 2: mov rsi, [second]
+    with_word(&mut bytes, &[0x48, 0x8b, 0x15], THIRD, &[]); // mov rdx, [third]
+    with_word(&mut bytes, &[0x48, 0x8b, 0x0d], RETURN_ADDRESS, &[]); // mov rcx, [back]
+    // The slot's data isn't read after this point.
+    with_word(&mut bytes, &[0xc6, 0x05], BUSY, &[0]); // mov byte [busy], 0
+    bytes.extend_from_slice(&[0xff, 0xe1]); // jmp rcx
+    bytes.resize(CODE_BYTES as usize, 0xcc);
+    std::array::from_fn(|index| bytes[index])
+}
+
+fn read(pid: Pid, address: u64, buffer: &mut [u8]) -> io::Result<()> {
+    let length = buffer.len();
+    match vm::read_vectored(pid, buffer, &[Remote { address, length }])? {
+        read if read == length => Ok(()),
+        _ => Err(io::Error::from_raw_os_error(libc::EFAULT)),
+    }
+}
+
+fn write(pid: Pid, address: u64, data: &[u8]) -> io::Result<()> {
+    match vm::write_vectored(pid, std::iter::once((address, data)))? {
+        written if written == data.len() => Ok(()),
+        _ => Err(io::Error::from_raw_os_error(libc::EFAULT)),
+    }
+}
