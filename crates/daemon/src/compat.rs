@@ -50,3 +50,14 @@ impl Configuration {
         self.listen_and_uplinks()
     }
 }
+
+#[deprecated(note = "renamed to `NodeOptions`")]
+pub type NetworkArgs = crate::NodeOptions;
+
+#[deprecated(note = "renamed to `run`")]
+pub use crate::run as main_with_options;
+
+#[deprecated(note = "use `run`")]
+pub fn main(args: crate::Args) -> anyhow::Result<std::process::ExitCode> {
+    crate::run(args, Default::default(), Default::default())
+}

@@ -11,7 +11,7 @@ use anyhow::{Context, bail};
 use api::{CpuBaseline, Prevented, RequestedLimits};
 use cluster_addr::store::etcd::EtcdLocation;
 use daemon_cluster::network::context::NetworkContext;
-use daemon_cluster::network::options::NetworkArgs;
+use daemon_cluster::network::options::NodeOptions;
 use daemon_cluster::network::{conflicts, entry, gateway, names, path_state, paths, repair, routes, topology_watch};
 use daemon_cluster::pki::enroll::{self, Enrollment};
 use daemon_cluster::pki::renew;
@@ -47,19 +47,12 @@ use crate::server::{control, metrics_port, peer_port};
 /// File in the state directory that records the network settings to restore when the last job is gone.
 const NETWORK_FILE: &str = "network.json";
 
-/// Runs the daemon until SIGTERM or SIGINT. Jobs keep running afterwards.
+/// Runs the daemon until SIGTERM or SIGINT. Jobs keep running afterwards. `limits` are the defaults for the migrations
+/// from this node.
 ///
 /// # Errors
 /// If the daemon can't start.
-pub fn main(args: Args) -> anyhow::Result<ExitCode> {
-    main_with_options(args, NetworkArgs::default(), RequestedLimits::default())
-}
-
-/// As [`main`], with more network options, and with default limits for the migrations from this node.
-///
-/// # Errors
-/// As [`main`].
-pub fn main_with_options(args: Args, network: NetworkArgs, limits: RequestedLimits) -> anyhow::Result<ExitCode> {
+pub fn run(args: Args, network: NodeOptions, limits: RequestedLimits) -> anyhow::Result<ExitCode> {
     crate::logging::init(args.log);
     // Jobs are not affected: a shim raises its limit in the same way before it starts one.
     if let Err(error) = sys::process::raise_descriptor_limit() {
@@ -67,7 +60,7 @@ pub fn main_with_options(args: Args, network: NetworkArgs, limits: RequestedLimi
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let (file, store) = (args.config.clone(), Arc::default());
-    let result = runtime.block_on(run(args, network, limits, Arc::clone(&store)));
+    let result = runtime.block_on(run_until_signal(args, network, limits, Arc::clone(&store)));
     // No task needs a graceful shutdown. The etcd member exits once this has closed its clients' connections.
     runtime.shutdown_background();
     if let Some(store) = store.get() {
@@ -79,7 +72,12 @@ pub fn main_with_options(args: Args, network: NetworkArgs, limits: RequestedLimi
 /// Receives the daemon's store handle, which is needed after [`serve`] has been cancelled.
 type StoreSlot = Arc<OnceLock<Arc<Store>>>;
 
-async fn run(args: Args, network: NetworkArgs, limits: RequestedLimits, store: StoreSlot) -> anyhow::Result<()> {
+async fn run_until_signal(
+    args: Args,
+    network: NodeOptions,
+    limits: RequestedLimits,
+    store: StoreSlot,
+) -> anyhow::Result<()> {
     let name = args.name.unwrap_or_else(host_name);
     let enrollment = match (args.token, args.secured) {
         (Some(token), _) => Enrollment::Token(token),
@@ -197,7 +195,7 @@ pub(crate) struct Settings {
     pub cpu_baseline: Option<CpuBaseline>,
     pub reach: Reach,
     pub entry: Option<IpNet>,
-    pub network: NetworkArgs,
+    pub network: NodeOptions,
     pub mode: JoinMode,
     pub etcd: Option<EtcdLocation>,
     pub enrollment: Enrollment,
@@ -300,7 +298,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
     start_servers(&node, control, peer_listener);
     let join = async {
         join::join(&node.membership, mode, etcd).await?;
-        node.tasks.spawn("store backup", keeper.run());
+        node.tasks.spawn_loop("store backup", keeper.run());
         topology_watch::record_entry(&node.network, entry, is_first_or_old).await;
         topology_watch::update(&node.network).await;
         node.store.notify_systemd(None);
@@ -317,44 +315,44 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
 /// Starts the tasks that need no cluster.
 fn start_servers(node: &Arc<Daemon>, control: UnixListener, peers: TcpListener) {
     let (tasks, options) = (&node.tasks, node.network.options());
-    tasks.spawn("watchdog", systemd::feed_watchdog());
+    tasks.spawn_loop("watchdog", systemd::feed_watchdog());
     daemon_storage::health::start(node);
     daemon_storage::archives::leftovers::start(&node.storage);
-    tasks.spawn("load sampler", daemon_cluster::load::sampler::run(Arc::clone(&node.load)));
-    tasks.spawn("control server", control::serve(Arc::clone(node), control));
-    tasks.spawn("peer server", peer_port::serve(Arc::clone(node), peers));
-    tasks.spawn("name server", names::serve(Arc::clone(node), options.dns_listen.clone()));
-    tasks.spawn("metrics server", metrics_port::serve(Arc::clone(&node.monitor), options.metrics_listen));
+    tasks.spawn_loop("load sampler", daemon_cluster::load::sampler::run(Arc::clone(&node.load)));
+    tasks.spawn_loop("control server", control::serve(Arc::clone(node), control));
+    tasks.spawn_loop("peer server", peer_port::serve(Arc::clone(node), peers));
+    tasks.spawn_loop("name server", names::serve(Arc::clone(node), options.dns_listen.clone()));
+    tasks.spawn_loop("metrics server", metrics_port::serve(Arc::clone(&node.monitor), options.metrics_listen));
 }
 
 /// Starts the tasks of a node that has joined its cluster.
 fn start_cluster_tasks(node: &Arc<Daemon>) {
     let tasks = &node.tasks;
-    tasks.spawn("routes", routes::watch(Arc::clone(&node.network)));
-    tasks.spawn("labels", daemon_cluster::placement::labels::watch(Arc::clone(&node.placement)));
-    tasks.spawn("network repair", repair::watch(Arc::clone(&node.network)));
-    tasks.spawn("gateway", gateway::watch(Arc::clone(&node.network)));
-    tasks.spawn("topology", topology_watch::measure(Arc::clone(&node.network)));
-    tasks.spawn("paths", paths::watch(Arc::clone(&node.network)));
-    tasks.spawn("entry node", entry::watch(Arc::clone(&node.network)));
-    tasks.spawn("heartbeat", heartbeat::run(Arc::clone(&node.membership)));
-    tasks.spawn("gossip", daemon_cluster::load::gossip::run(Arc::clone(&node.load)));
-    tasks.spawn("keys", key_sync::watch(Arc::clone(node)));
-    tasks.spawn("node events", node_events::watch(Arc::clone(node)));
-    tasks.spawn("certificate renewal", renew::watch(Arc::clone(node)));
-    tasks.spawn("balancer records", balancer::records::watch(Arc::clone(&node.balancer)));
-    tasks.spawn("balancer", balancer::driver::run(Arc::clone(&node.balancer)));
-    tasks.spawn("replicas", replicas::reconcile(Arc::clone(node)));
-    tasks.spawn("standby copies", daemon_jobs::standby::run(Arc::clone(&node.lifecycle)));
-    tasks.spawn("copies of binds", daemon_storage::binds::sweep::run(Arc::clone(&node.storage)));
-    tasks.spawn("sweep", sweep::run(Arc::clone(&node.lifecycle)));
-    tasks.spawn("addressed sends", daemon_jobs::addressed_sends::watch(Arc::clone(&node.lifecycle)));
-    tasks.spawn("witness", daemon_jobs::witness::run(Arc::clone(&node.lifecycle)));
-    tasks.spawn("handover", daemon_jobs::handover::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn_loop("routes", routes::watch(Arc::clone(&node.network)));
+    tasks.spawn_loop("labels", daemon_cluster::placement::labels::watch(Arc::clone(&node.placement)));
+    tasks.spawn_loop("network repair", repair::watch(Arc::clone(&node.network)));
+    tasks.spawn_loop("gateway", gateway::watch(Arc::clone(&node.network)));
+    tasks.spawn_loop("topology", topology_watch::measure(Arc::clone(&node.network)));
+    tasks.spawn_loop("paths", paths::watch(Arc::clone(&node.network)));
+    tasks.spawn_loop("entry node", entry::watch(Arc::clone(&node.network)));
+    tasks.spawn_loop("heartbeat", heartbeat::run(Arc::clone(&node.membership)));
+    tasks.spawn_loop("gossip", daemon_cluster::load::gossip::run(Arc::clone(&node.load)));
+    tasks.spawn_loop("keys", key_sync::watch(Arc::clone(node)));
+    tasks.spawn_loop("node events", node_events::watch(Arc::clone(node)));
+    tasks.spawn_loop("certificate renewal", renew::watch(Arc::clone(node)));
+    tasks.spawn_loop("balancer records", balancer::records::watch(Arc::clone(&node.balancer)));
+    tasks.spawn_loop("balancer", balancer::driver::run(Arc::clone(&node.balancer)));
+    tasks.spawn_loop("replicas", replicas::reconcile(Arc::clone(node)));
+    tasks.spawn_loop("standby copies", daemon_jobs::standby::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn_loop("copies of binds", daemon_storage::binds::sweep::run(Arc::clone(&node.storage)));
+    tasks.spawn_loop("sweep", sweep::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn_loop("addressed sends", daemon_jobs::addressed_sends::watch(Arc::clone(&node.lifecycle)));
+    tasks.spawn_loop("witness", daemon_jobs::witness::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn_loop("handover", daemon_jobs::handover::run(Arc::clone(&node.lifecycle)));
     if node.network.options().metrics_listen.is_some() {
-        tasks.spawn("failover readiness", daemon_jobs::readiness::run(Arc::clone(&node.lifecycle)));
+        tasks.spawn_loop("failover readiness", daemon_jobs::readiness::run(Arc::clone(&node.lifecycle)));
     }
-    tasks.spawn("failover", failover::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn_loop("failover", failover::run(Arc::clone(&node.lifecycle)));
 }
 
 /// Listens at `path`. Shims always connect to the socket in the state directory, so that becomes a link to `path`.

@@ -35,7 +35,7 @@ mod standing;
 mod state;
 mod stored;
 
-pub use machine::Machine;
+pub use machine::{Machine, Progress};
 pub use messages::{
     Cause, Definition, Durability, Effect, End, Event, Failure, Operation, Outcome, Refusal, Request, Signal, Ticket,
     Write,

@@ -74,8 +74,11 @@ fn run() -> Result<u8, Failure> {
     for address in &addresses {
         ip(&["route", "add", &address.to_string(), "dev", &device])?;
     }
-    let mut sandbox =
-        Sandbox::create(SandboxSpec { hostname: "netplane".into(), filter: Some(filter()), ..Default::default() })?;
+    let mut sandbox = Sandbox::new(
+        SandboxSpec { hostname: "netplane".into(), filter: Some(filter()), ..Default::default() },
+        &[],
+        None,
+    )?;
     let listener = sandbox.take_listener().ok_or("the sandbox has no listener")?;
     let with_prefix = |&address: &IpAddr| (address, if address.is_ipv4() { 16 } else { 64 });
     let prefixed: Vec<(IpAddr, u8)> = addresses.iter().map(with_prefix).collect();

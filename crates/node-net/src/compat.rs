@@ -87,14 +87,31 @@ pub fn packet_max(mtu: u32, node: IpAddr) -> u32 {
 
 impl Links {
     #[doc(hidden)]
-    #[deprecated(note = "renamed to `create_with_firewall`")]
+    #[deprecated(note = "use `open`")]
+    pub fn create(addresses: &[IpAddr], uplinks: &[String]) -> Result<(Links, OwnedFd), LinkError> {
+        crate::node_settings::apply(Firewall::Respect, uplinks);
+        crate::node_settings::forward_for_all();
+        Links::open(Firewall::Respect, addresses, uplinks, None)
+    }
+
+    #[deprecated(note = "use `open`")]
+    pub fn create_with_firewall(
+        firewall: Firewall,
+        addresses: &[IpAddr],
+        uplinks: &[String],
+        packet_max: Option<u32>,
+    ) -> Result<(Links, OwnedFd), LinkError> {
+        Links::open(firewall, addresses, uplinks, packet_max)
+    }
+
+    #[deprecated(note = "renamed to `open`")]
     pub fn create_behind(
         firewall: Firewall,
         addresses: &[IpAddr],
         uplinks: &[String],
         packet_max: Option<u32>,
     ) -> Result<(Links, OwnedFd), LinkError> {
-        Links::create_with_firewall(firewall, addresses, uplinks, packet_max)
+        Links::open(firewall, addresses, uplinks, packet_max)
     }
 
     #[doc(hidden)]

@@ -29,7 +29,7 @@ use host::NodeAddress;
 
 use crate::bypass;
 pub use crate::bypass::{ANNOUNCED_METRIC, OWN_METRIC, PROXY_METRIC, REMOTE_METRIC};
-use crate::node_settings::{self, Firewall, set};
+use crate::node_settings::{Firewall, set};
 use crate::tunnel;
 
 #[doc(hidden)]
@@ -72,22 +72,12 @@ pub struct Links {
 }
 
 impl Links {
-    /// Like [`Links::create_with_firewall`] with [`Firewall::Respect`], after enabling IP forwarding on the node.
-    ///
-    /// # Errors
-    /// As [`Links::create_with_firewall`].
-    pub fn create(addresses: &[IpAddr], uplinks: &[String]) -> Result<(Links, OwnedFd), LinkError> {
-        node_settings::apply(Firewall::Respect, uplinks);
-        node_settings::forward_for_all();
-        Links::create_with_firewall(Firewall::Respect, addresses, uplinks, None)
-    }
-
     /// Creates the job's TUN device and brings it up. The node's [sysctls](node_settings::apply) must already be set.
     /// No packets arrive before [`Links::add_routes`]. The MTU is the minimum of `packet_max` and the uplinks' MTUs.
     ///
     /// # Errors
     /// A step failed. The error names it.
-    pub fn create_with_firewall(
+    pub fn open(
         firewall: Firewall,
         addresses: &[IpAddr],
         uplinks: &[String],

@@ -124,7 +124,7 @@ pub fn forwards_for_all(v4: bool, changes: &[Change]) -> bool {
 }
 
 /// Makes the kernel forward for all devices.
-pub(crate) fn forward_for_all() {
+pub fn forward_for_all() {
     set(FORWARDS4, "1");
     set(FORWARDS6, "1");
 }

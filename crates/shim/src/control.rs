@@ -3,18 +3,10 @@
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixListener as StdListener;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use tokio::net::UnixListener;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, oneshot, watch};
-
-use super::commands::{CancelFlag, Command, CommandSender, Departure};
-use super::migration::liveness;
-use super::stdio::{Hold, Stdio};
-use super::{Shared, has_left, is_final};
 use api::added_containers::ContainerRequest;
 use api::{
     AnyShimRequest, ApiError, AttachEvent, AttachInput, CaptureEvent, Connection, DepartureRequest, ErrorKind,
@@ -25,6 +17,15 @@ use host::job_log::Reader;
 use identity::{Fingerprint, LinkEnd, LinkKey};
 use lifecycle::containers::Member;
 use netplane::PeerNode;
+use parking_lot::Mutex;
+use tokio::net::UnixListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::commands::{CancelFlag, Command, CommandSender, Departure};
+use super::migration::liveness;
+use super::stdio::{Hold, Stdio};
+use super::{Shared, has_left, is_final};
 
 /// How long clients may take to receive the final event.
 const FINAL_EVENT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -278,7 +279,7 @@ impl Server {
                 connection.send(&Reply::from(prediction)).await
             }
             DepartureRequest::CancelDeparture => {
-                self.cancel.lock().unwrap_or_else(PoisonError::into_inner).set();
+                self.cancel.lock().set();
                 connection.send(&Reply::Ok(())).await
             }
             DepartureRequest::Channel { from, channel, link: (key, node) } => {
@@ -321,7 +322,7 @@ impl Server {
         let (progress, events) = mpsc::unbounded_channel();
         if let Some(stream) = stream {
             let cancel = CancelFlag::default();
-            *self.cancel.lock().unwrap_or_else(PoisonError::into_inner) = cancel.clone();
+            *self.cancel.lock() = cancel.clone();
             self.shared.channels.expect(&target.name);
             self.commands.send(Command::MoveOut(Box::new(Departure {
                 target,

@@ -5,18 +5,18 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use api::{Channel, DaemonRequest, DaemonStatus, JobOwner, Reply, Request, StoreHealth, TransferReply, frame, request};
 use handoff::Ownership;
 use handoff::message::Claim;
 use identity::{Fingerprint, LinkEnd, LinkKey};
 use nix::poll::{PollFd, PollFlags, ppoll};
+use parking_lot::Mutex;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
 use serde::de::DeserializeOwned;
 
 use crate::Shared;
-use api::{Channel, DaemonRequest, DaemonStatus, JobOwner, Reply, Request, StoreHealth, TransferReply, frame, request};
 
 /// How long the daemon may take to respond. It may have to wait for a cluster store that is restarting.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -142,12 +142,12 @@ pub fn prepare_transfer(control: &Path) {
         io::Result::Ok((control.to_owned(), stream))
     };
     // After a failure, the transfer connects itself.
-    *PREPARED.lock().unwrap_or_else(PoisonError::into_inner) = connect().ok();
+    *PREPARED.lock() = connect().ok();
 }
 
 /// The prepared connection, unless the daemon has refused or closed it.
 fn take_prepared(control: &Path) -> Option<UnixStream> {
-    let (path, stream) = PREPARED.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+    let (path, stream) = PREPARED.lock().take()?;
     let received = rustix::net::recv(&stream, &mut [0; 1], RecvFlags::DONTWAIT);
     (path == control && received == Err(rustix::io::Errno::AGAIN)).then_some(stream)
 }

@@ -5,13 +5,14 @@
 //! traced, a kernel timer kills it, and the job's init gets its parent-death signal.
 
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
 use api::{ApiError, ErrorKind, Lease, LeaseRequest};
 use nix::libc::{CLOCK_BOOTTIME, SIGKILL};
 use nix::sys::signal::{Signal, kill};
+use parking_lot::{Mutex, MutexGuard};
 use sys::process::{KillTimer, clock_ns, pidfd_open, pidfd_send_signal};
 
 /// The longest sleep between two checks. A sleep doesn't count the time for which the machine is suspended.
@@ -106,5 +107,5 @@ fn enforce(shared: &Mutex<State>) {
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
+    state.lock()
 }

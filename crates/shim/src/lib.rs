@@ -53,7 +53,7 @@ use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
 use api::{ApiError, ErrorKind, HomeView, JobFile, Limits, ShimEvent, ShimState};
@@ -62,10 +62,11 @@ use host::cgroups::{self, JobCgroup, ServiceCgroup};
 use host::paths::JobPaths;
 use netplane::RelayStats;
 use node_net::node_settings::Firewall;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::level_filters::LevelFilter;
 
-use crate::migration::home::{self, Left};
+use crate::migration::home::Left;
 use channels::Channels;
 use commands::Commands;
 use job::Leftovers;
@@ -241,32 +242,32 @@ impl Shared {
     }
 
     fn status(&self) -> Status {
-        self.status.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
+        self.status.lock().clone()
     }
 
     fn set_status(&self, change: impl FnOnce(&mut Status)) {
-        change(&mut self.status.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
+        change(&mut self.status.lock());
         self.status_changes.send_replace(());
     }
 
     /// The home node and relay statistics, if the sockets are home-routed.
     fn home(&self) -> Option<HomeView> {
-        let home = self.home.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let home = self.home.lock();
         home.as_ref().map(|(node, relay)| relay.view(node))
     }
 
     fn set_home(&self, home: Option<(String, RelayStats)>) {
-        *self.home.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = home;
+        *self.home.lock() = home;
     }
 
     /// Sets the connection of the current outgoing migration, and returns the previous one.
     fn set_transfer(&self, connection: Option<TcpStream>) -> Option<TcpStream> {
-        std::mem::replace(&mut *self.transfer.lock().unwrap_or_else(std::sync::PoisonError::into_inner), connection)
+        std::mem::replace(&mut *self.transfer.lock(), connection)
     }
 
     /// Calls `look` with the connection of the current outgoing migration, if any.
     fn with_transfer<T>(&self, look: impl FnOnce(&TcpStream) -> T) -> Option<T> {
-        self.transfer.lock().unwrap_or_else(std::sync::PoisonError::into_inner).as_ref().map(look)
+        self.transfer.lock().as_ref().map(look)
     }
 
     /// Shuts down the connection of an outgoing migration. This aborts it, unless the target already owns the job.

@@ -1,11 +1,12 @@
 //! Pauses the job for a daemon that reads its files. The pause ends on time even if that daemon hangs or dies.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use api::{ApiError, Connection, ErrorKind, PauseRequest, Reply, ShimState};
 use checkpoint::{Pauser, Sandbox};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc::unbounded_channel;
 
 use crate::Shared;
@@ -33,7 +34,7 @@ impl MigrationPauses {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Pauser>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -2,14 +2,13 @@
 //!
 //! Only the sockets' inodes are stored, because a duplicate fd would keep a connection open after its owner closed it.
 
-use std::fs;
-use std::io;
 use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd, RawFd};
-use std::sync::{Mutex, PoisonError};
+use std::{fs, io};
 
 use identity::Fingerprint;
 use nix::sys::stat::fstat;
+use parking_lot::Mutex;
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -26,9 +25,7 @@ impl Peers {
     /// Records that `socket` is connected to `node`.
     pub fn note(&self, node: Fingerprint, socket: BorrowedFd<'_>) {
         match fstat(socket) {
-            Ok(status) => {
-                self.0.lock().unwrap_or_else(PoisonError::into_inner).push(Peer { node, socket: status.st_ino })
-            }
+            Ok(status) => self.0.lock().push(Peer { node, socket: status.st_ino }),
             Err(error) => {
                 tracing::warn!(%error, "can't track a connection, so it won't be closed if its node is expelled")
             }
@@ -40,7 +37,7 @@ impl Peers {
     /// # Errors
     /// This process's fds can't be listed.
     pub fn end(&self, nodes: &[Fingerprint]) -> io::Result<()> {
-        let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.0.lock();
         let gone: Vec<u64> = peers.extract_if(.., |peer| nodes.contains(&peer.node)).map(|peer| peer.socket).collect();
         if gone.is_empty() {
             return Ok(());

@@ -7,13 +7,14 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use api::port_forward::ForwardRequest;
 use api::{ApiError, Connection, ErrorKind, Reply};
 use dns::{Resolver, Transport, ZoneFile};
 use host::paths::StatePaths;
 use netplane::{DnsQuery, ForwardError, NetPlane, PortForwarder};
+use parking_lot::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 /// See the module documentation.
@@ -42,7 +43,7 @@ impl Services {
     /// Serves a new plane. Call this before the job runs on it.
     pub fn attach(&self, plane: &NetPlane) {
         plane.resolve_with(self.queries.clone());
-        *self.forwarder.lock().unwrap_or_else(PoisonError::into_inner) = Some(plane.port_forwarder());
+        *self.forwarder.lock() = Some(plane.port_forwarder());
     }
 
     /// Responds to the job's DNS queries. `control` is the daemon's socket in its state directory. Never returns.
@@ -90,7 +91,7 @@ impl Services {
 
     /// The forwarder of the job's latest plane.
     pub fn forwarder(&self) -> Option<PortForwarder> {
-        self.forwarder.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.forwarder.lock().clone()
     }
 
     async fn connect(&self, port: u16) -> Result<OwnedFd, ForwardError> {

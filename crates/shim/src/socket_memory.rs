@@ -1,8 +1,7 @@
 //! The limit on the memory of a job's user-space TCP, which is outside the job's cgroup.
 
-use std::sync::{Mutex, PoisonError};
-
 use netplane::{MemoryBudget, NetPlane};
+use parking_lot::Mutex;
 
 const PAGE_BYTES: u64 = 4096;
 /// Linux's default pressure threshold is this fraction of the memory. It hides the setting in a network namespace.
@@ -34,7 +33,7 @@ impl SocketMemoryLimit {
     }
 
     fn change(&self, change: impl FnOnce(&mut (Option<u64>, MemoryBudget))) {
-        let mut job = self.job.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut job = self.job.lock();
         change(&mut job);
         let (job_bytes, budget) = &*job;
         budget.set_limit(usize::try_from(self.node_bytes.min(job_bytes.unwrap_or(u64::MAX))).unwrap_or(usize::MAX));

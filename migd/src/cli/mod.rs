@@ -82,7 +82,7 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         Command::Daemon(args) => {
             let matches = matches.subcommand_matches("daemon").unwrap_or(matches);
             let limits = daemon::LimitArgs::from_arg_matches(matches)?.to_limits();
-            daemon::main_with_options(args, daemon::NetworkArgs::from_arg_matches(matches)?, limits)
+            daemon::run(args, daemon::NodeOptions::from_arg_matches(matches)?, limits)
         }
         Command::Shim(args) => {
             // Signals to the daemon's terminal or session must not reach the job.

@@ -11,7 +11,7 @@ pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// resolve names through them instead of its name server.
 pub(crate) const BYPASSES: [&str; 2] = ["/run/systemd/resolve", "/run/nscd"];
 
-/// The only name server of a job: see [`crate::sandbox::Sandbox::create_with_name_server`].
+/// The only name server of a job: see [`crate::sandbox::Sandbox::new`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NameServer {

@@ -17,7 +17,7 @@ use checkpoint_model::error::{Error, Result};
 use checkpoint_model::held_file::{self, HeldFile, Usage};
 use checkpoint_model::image::descriptors::Origin;
 use checkpoint_model::image::layout::{Backing, MappedFile};
-use checkpoint_model::image::namespaces::{self, Namespaces};
+use checkpoint_model::image::namespaces::Namespaces;
 use checkpoint_model::image::{LiveProcess, ProcessState, TreeImage, WorkingDirectory};
 use checkpoint_model::job::TrackedProcess;
 use checkpoint_sandbox::files::fingerprint;

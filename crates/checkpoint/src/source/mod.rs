@@ -32,7 +32,7 @@ use checkpoint_model::deadline::Deadline;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::external::External;
 use checkpoint_model::image::layout::{Layout, Zombie};
-use checkpoint_model::image::namespaces::{self, Namespaces};
+use checkpoint_model::image::namespaces::Namespaces;
 use checkpoint_model::image::{PosixTimer, VERSION_EXTENDED, VERSION_SEVENTH};
 use checkpoint_model::job::TrackedProcess;
 use checkpoint_model::obstacles::blocker::{self, Blocker};

@@ -34,7 +34,7 @@ fn starts() -> Outcome {
             ["65534 65534 65534 65534", "65533 65533 65533 65533", "4 27", "400", "400", "400", "440", "400", "0"],
         ),
     ] {
-        let mut sandbox = Sandbox::create(SandboxSpec::default())?;
+        let mut sandbox = Sandbox::new(SandboxSpec::default(), &[], None)?;
         let script = "grep -E '^(Uid|Gid|Groups|Cap...|NoNewPrivs)' /proc/self/status";
         let (launch, output) = command(&["sh", "-c", script])?;
         sandbox.spawn_as(launch, identity.clone())?;
@@ -125,7 +125,7 @@ fn hides() -> Outcome {
     let file = directory.path().join("secret");
     std::fs::write(&file, "word")?;
     let hidden = vec![directory.path().to_owned(), "/no/such/directory".into()];
-    let mut sandbox = Sandbox::create(SandboxSpec { hidden, ..SandboxSpec::default() })?;
+    let mut sandbox = Sandbox::new(SandboxSpec { hidden, ..SandboxSpec::default() }, &[], None)?;
     let path = directory.path().to_string_lossy().into_owned();
     let (launch, output) = command(&["sh", "-c", "ls -A \"$0\"; touch \"$0\"/new 2>/dev/null || echo denied", &path])?;
     sandbox.spawn(launch)?;

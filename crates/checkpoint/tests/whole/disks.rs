@@ -70,7 +70,7 @@ pub struct Migration {
 
 fn sandbox(directory: &Path, data: &Path, clock_offsets: ClockOffsets) -> checkpoint::Result<Sandbox> {
     let spec = SandboxSpec { clock_offsets: Some(clock_offsets), ..SandboxSpec::default() };
-    Sandbox::create_with_mounts(spec, &[Mount::bind(directory, data)])
+    Sandbox::new(spec, &[Mount::bind(directory, data)], None)
 }
 
 impl Disks {

@@ -62,7 +62,7 @@ fn migrate(between: Between) -> Outcome {
     let mut source = Source::attach(&job.sandbox)?;
     let offer = source.offer()?;
     let clock_offsets = Some(ClockOffsets::continuing(offer.clocks));
-    let mut next = Sandbox::create(SandboxSpec { clock_offsets, ..Default::default() })?;
+    let mut next = Sandbox::new(SandboxSpec { clock_offsets, ..Default::default() }, &[], None)?;
     let mut target = Target::create(&mut next, &offer)?;
     source.copy_round(&mut Wire(&mut target))?;
     target.anticipate_image();

@@ -28,7 +28,7 @@ pub fn trials() -> Vec<Trial> {
 /// The output of a script in a new sandbox.
 fn in_job(hidden: &[&str], mounts: &[Mount], script: &str) -> Result<String, Box<dyn std::error::Error>> {
     let spec = SandboxSpec { hidden: hidden.iter().map(PathBuf::from).collect(), ..SandboxSpec::default() };
-    let mut sandbox = Sandbox::create_with_mounts(spec, mounts)?;
+    let mut sandbox = Sandbox::new(spec, mounts, None)?;
     let (launch, output) = command(&["sh", "-c", script])?;
     sandbox.spawn(launch)?;
     Ok(read_all(output)?)
@@ -53,7 +53,7 @@ fn order() -> Outcome {
     ensure!(seen == ".:\nfile\nx\n\n/srv/state:\nx\nx\nv\n", "{seen}");
     let exists = ["/srv/t/x/no", "/srv/state/v/yes", "/srv/t/own"].map(|path| Path::new(path).exists());
     ensure!(exists == [false, true, false], "{exists:?}");
-    let _sandbox = Sandbox::create_with_mounts(SandboxSpec::default(), &mounts)?;
+    let _sandbox = Sandbox::new(SandboxSpec::default(), &mounts, None)?;
     ensure!(node_mounts()? == before, "a mount has reached the node");
     Ok(())
 }
@@ -100,7 +100,7 @@ fn services() -> Outcome {
          ln -s /run/systemd/journal/dev-log /dev/log",
     )?;
     drop(UnixDatagram::bind("/run/systemd/journal/dev-log")?);
-    let mut sandbox = Sandbox::create_with_mounts(SandboxSpec::default(), &[Mount::tmpfs("/run")])?;
+    let mut sandbox = Sandbox::new(SandboxSpec::default(), &[Mount::tmpfs("/run")], None)?;
     // The logger restarts after the job has started.
     fs::remove_file("/run/systemd/journal/dev-log")?;
     let logger = UnixDatagram::bind("/run/systemd/journal/dev-log")?;
@@ -133,8 +133,7 @@ fn refusals() -> Outcome {
         (vec![Mount::bind("/srv", "/dev")], "would cover the job's own /dev/shm"),
         (vec![Mount::tmpfs("/run"), Mount::bind("/srv", "/var/run")], "another mount on /run"),
     ] {
-        let error =
-            Sandbox::create_with_mounts(SandboxSpec::default(), &mounts).err().ok_or("the sandbox was created")?;
+        let error = Sandbox::new(SandboxSpec::default(), &mounts, None).err().ok_or("the sandbox was created")?;
         ensure!(error.to_string().contains(words), "{error}");
     }
     Ok(())

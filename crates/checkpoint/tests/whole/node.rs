@@ -40,7 +40,7 @@ pub fn shell(script: &str) -> Fallible<String> {
 /// A sandbox with these mounts.
 pub fn sandbox(mounts: &[Mount]) -> Fallible<Sandbox> {
     let spec = SandboxSpec { clock_offsets: Some(ClockOffsets::default()), ..SandboxSpec::default() };
-    Ok(Sandbox::create_with_mounts(spec, mounts)?)
+    Ok(Sandbox::new(spec, mounts, None)?)
 }
 
 /// Starts a Python program that runs `setup`, and then prints the value of each expression sent with [`ask`].

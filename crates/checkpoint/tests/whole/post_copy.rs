@@ -67,7 +67,7 @@ impl Migration {
         let mut source = Source::attach(&job.sandbox)?;
         let offer = source.offer()?;
         let clock_offsets = Some(checkpoint::ClockOffsets::continuing(offer.clocks));
-        let mut next = Sandbox::create(SandboxSpec { clock_offsets, ..SandboxSpec::default() })?;
+        let mut next = Sandbox::new(SandboxSpec { clock_offsets, ..SandboxSpec::default() }, &[], None)?;
         let mut target = Target::create(&mut next, &offer)?;
         source.share_memory();
         source.copy_round(&mut Wire(&mut target))?;

@@ -22,7 +22,7 @@ pub fn trials() -> Vec<Trial> {
 }
 
 fn runs_a_program() -> Outcome {
-    let mut sandbox = Sandbox::create(SandboxSpec { hostname: "job-7".into(), ..SandboxSpec::default() })?;
+    let mut sandbox = Sandbox::new(SandboxSpec { hostname: "job-7".into(), ..SandboxSpec::default() }, &[], None)?;
     let script = "hostname; ps -e -o pid= -o comm= | grep -v ps; umask; exit 3";
     let (spec, output) = command(&["sh", "-c", script])?;
     sandbox.spawn(spec)?;
@@ -36,7 +36,7 @@ fn runs_a_program() -> Outcome {
 }
 
 fn signals() -> Outcome {
-    let mut sandbox = Sandbox::create(SandboxSpec::default())?;
+    let mut sandbox = Sandbox::new(SandboxSpec::default(), &[], None)?;
     // Use grep, because a shell or an interpreter changes some signal dispositions.
     let (spec, output) = command(&["grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status"])?;
     sandbox.spawn(spec)?;
@@ -47,7 +47,8 @@ fn signals() -> Outcome {
 
 fn own_name() -> Outcome {
     let addresses = vec!["10.77.3.4".parse()?, "fd77::304".parse()?];
-    let mut sandbox = Sandbox::create(SandboxSpec { hostname: "job-7".into(), addresses, ..Default::default() })?;
+    let mut sandbox =
+        Sandbox::new(SandboxSpec { hostname: "job-7".into(), addresses, ..Default::default() }, &[], None)?;
     let (spec, output) = command(&["sh", "-c", "tail -n 2 /etc/hosts; getent hosts job-7; ls -A /dev/shm"])?;
     sandbox.spawn(spec)?;
     let text = read_all(output)?;
@@ -58,7 +59,7 @@ fn own_name() -> Outcome {
 }
 
 fn missing_program() -> Outcome {
-    let mut sandbox = Sandbox::create(SandboxSpec::default())?;
+    let mut sandbox = Sandbox::new(SandboxSpec::default(), &[], None)?;
     let (spec, _output) = command(&["no-such-program-anywhere"])?;
     let error = sandbox.spawn(spec).err().ok_or("it started")?;
     ensure!(matches!(&error, Error::Program { .. }), "{error:?}");
@@ -83,7 +84,7 @@ fn missing_program() -> Outcome {
 }
 
 fn reaps_orphans() -> Outcome {
-    let mut sandbox = Sandbox::create(SandboxSpec::default())?;
+    let mut sandbox = Sandbox::new(SandboxSpec::default(), &[], None)?;
     let (spec, _output) = command(&["sh", "-c", "(sleep 0.2; exit 4) & kill -TERM $$"])?;
     sandbox.spawn(spec)?;
     let event = wait_event(&mut sandbox, |_| true)?;
@@ -95,7 +96,7 @@ fn reaps_orphans() -> Outcome {
 
 fn shifts_clocks() -> Outcome {
     let offsets = ClockOffsets { monotonic_ns: 5_000_000_000_123, boottime_ns: -1_000_000_001 };
-    let mut sandbox = Sandbox::create(SandboxSpec { clock_offsets: Some(offsets), ..SandboxSpec::default() })?;
+    let mut sandbox = Sandbox::new(SandboxSpec { clock_offsets: Some(offsets), ..SandboxSpec::default() }, &[], None)?;
     let script = "import time; print(time.clock_gettime_ns(time.CLOCK_MONOTONIC), \
                   time.clock_gettime_ns(time.CLOCK_BOOTTIME))";
     let (spec, output) = command(&["python3", "-c", script])?;
@@ -112,7 +113,7 @@ fn shifts_clocks() -> Outcome {
 }
 
 fn destroy() -> Outcome {
-    let mut sandbox = Sandbox::create(SandboxSpec::default())?;
+    let mut sandbox = Sandbox::new(SandboxSpec::default(), &[], None)?;
     let (spec, output) = command(&["sh", "-c", "sleep 1000 & sleep 1000 & echo up; wait"])?;
     let root = sandbox.spawn(spec)?;
     sandbox.destroy();

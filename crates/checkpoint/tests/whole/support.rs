@@ -120,7 +120,7 @@ pub struct Job {
     pub streams: Streams,
 }
 
-/// [`Sandbox::create`], or as on an older kernel.
+/// [`Sandbox::new`], or as on an older kernel.
 pub type Create = fn(SandboxSpec) -> checkpoint::Result<Sandbox>;
 
 /// The job's standard streams, which identify them in a dump and recreate them on the target.

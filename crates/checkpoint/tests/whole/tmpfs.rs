@@ -28,7 +28,7 @@ fn private() -> [Mount; 3] {
 }
 
 fn create(spec: SandboxSpec) -> checkpoint::Result<Sandbox> {
-    Sandbox::create_with_mounts(spec, &private())
+    Sandbox::new(spec, &private(), None)
 }
 
 fn start(setup: &str) -> Result<Job, Box<dyn std::error::Error>> {

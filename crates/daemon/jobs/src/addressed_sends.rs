@@ -5,6 +5,7 @@
 //! jobs, because each adds a few instructions to every send.
 
 use std::collections::HashSet;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports each shim's first such send.
 #[boxed]
-pub async fn watch(node: Arc<JobContext>) {
+pub async fn watch(node: Arc<JobContext>) -> Infallible {
     let (mut sends, mut reported) = (None, HashSet::new());
     loop {
         tokio::time::sleep(INTERVAL).await;

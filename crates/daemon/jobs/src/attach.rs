@@ -21,21 +21,15 @@ use daemon_node::peer::{PeerStream, protocol, request};
 use daemon_node::task::{self, boxed};
 use host::job_log::{Frame, Reader, Snapshot};
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 
+use crate::follow::{Closure, LOCATE_TIMEOUT, Retries};
 use crate::signals;
 
 /// Capacity of the event channel. It is small, so that a slow reader applies backpressure.
 const QUEUE: usize = 16;
-/// How long to keep trying to locate a job, for example while its node's daemon restarts, before the stream fails.
-const LOCATE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for the supervisor to find out why a shim closed a connection.
-const EXIT_STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the report of a job's exit waits for its name and addresses to be released, so that the next job can use
 /// them at once.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay before locating the job again.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// An open stream of a job's output and input. It ends when `events` ends; dropping it detaches.
 #[derive(Debug)]
@@ -88,19 +82,14 @@ pub fn local(part: Part, request: Request) -> Attachment {
             return;
         }
         // The shim sent no final event; the supervisor finds out how the job exited.
-        let over = |phase: &Phase| matches!(phase, Phase::Ended(_) | Phase::MovedAway { .. } | Phase::Failed(_));
-        let last = match job.wait(EXIT_STATUS_TIMEOUT, over).await.map(|status| status.phase) {
-            Some(Phase::Ended(ended)) => {
+        let last = match Closure::of(job).await {
+            Closure::Exited(ended) => {
                 from_log(&part, &mut next, &pump).await;
                 job.wait_released(RELEASE_TIMEOUT).await;
                 AttachEvent::Exited(part.status().and_then(|(own, _)| own.exit).map_or(ended.exit, |own| own.exit))
             }
-            Some(Phase::MovedAway { to }) => AttachEvent::Moved { node: to },
-            Some(Phase::Failed(error)) => AttachEvent::Failed(error),
-            _ => AttachEvent::Failed(ApiError::new(
-                ErrorKind::Unavailable,
-                format!("the shim of job {} closed the connection", job.label()),
-            )),
+            Closure::Moved(to) => AttachEvent::Moved { node: to },
+            Closure::Failed(error) => AttachEvent::Failed(error),
         };
         // The client may have detached.
         let _ = pump.events.send(last).await;
@@ -307,7 +296,7 @@ pub fn following(node: Arc<Node>, node_name: String, request: Request) -> Attach
             pending: VecDeque::new(),
             accepted: 0,
             eof: false,
-            lost_since: None,
+            retries: Retries::new(LOCATE_TIMEOUT),
         };
         follower.run().await;
     });
@@ -324,8 +313,7 @@ struct Follower {
     pending: VecDeque<(u64, Vec<u8>)>,
     accepted: u64,
     eof: bool,
-    /// When the job became unreachable.
-    lost_since: Option<Instant>,
+    retries: Retries,
 }
 
 /// How one attachment of a [`Follower`] ended.
@@ -354,15 +342,11 @@ impl Follower {
                     }
                 }
                 Ending::Lost(error) => {
-                    let since = *self.lost_since.get_or_insert_with(Instant::now);
-                    if since.elapsed() > LOCATE_TIMEOUT {
-                        let _ = self.pump.events.send(AttachEvent::Failed(error)).await;
-                        return;
+                    if let Err(error) = self.retries.after(error).await {
+                        return drop(self.pump.events.send(AttachEvent::Failed(error)).await);
                     }
-                    tracing::debug!(job = self.request.id, %error, "lost the connection to the job, locating it again");
-                    tokio::select! {
-                        () = tokio::time::sleep(RETRY_DELAY) => {}
-                        () = self.pump.events.closed() => return,
+                    if self.pump.events.is_closed() {
+                        return;
                     }
                     if let Some(node_name) = locate::current_node(&self.node, split_selector(&self.request.id).0).await
                     {
@@ -393,7 +377,7 @@ impl Follower {
                     Some(AttachEvent::Moved { node }) => return Ending::Moved(node),
                     Some(AttachEvent::Failed(error)) if error.kind == ErrorKind::Unavailable => return Ending::Lost(error),
                     Some(event) => {
-                        self.lost_since = None;
+                        self.retries.reset();
                         let Some(event) = self.note(event) else { continue };
                         let last = is_final(&event);
                         if self.pump.events.send(event).await.is_err() || last {
@@ -507,11 +491,12 @@ mod tests {
         let request = Request { id: file.spec.id.clone(), from_offset: 0, follow: true, tail: None, input: false };
         let description = Description::of(file, None, Default::default()).unwrap();
         let status = Status::of(&lifecycle::Machine::resume(Default::default(), description));
-        let (handle, _inputs, status) = JobHandle::new("A", Status { has_exited: true, ..status });
+        let (handle, _inputs, status) =
+            JobHandle::new("A", Status { has_exited: true, progress: lifecycle::Progress::Ended, ..status });
         let job = LocalJob::new(handle, &StatePaths::new(directory.path())).unwrap();
         let exit = Exit::Code(0);
         // The shim exited before the client attached.
-        job.set(Phase::Ended(ExitFile { finished_ms: 0, ..ExitFile::now(exit) }), None);
+        job.explain(daemon_node::node::phase::Detail::Exit(ExitFile { finished_ms: 0, ..ExitFile::now(exit) }));
         let mut attachment = local(Part { job: Arc::clone(&job), container: None }, request);
         for _ in 0..100 {
             tokio::task::yield_now().await;

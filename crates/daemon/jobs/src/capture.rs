@@ -4,25 +4,19 @@
 //! continues after each migration.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::{ApiError, CaptureEvent, Connection, ErrorKind, Reply, ShimRequest};
-use daemon_node::node::registry::{LocalJob, Phase};
+use daemon_node::node::registry::LocalJob;
 use daemon_node::node::{Node, locate};
 use daemon_node::peer::{protocol, request};
 use daemon_node::task;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
+
+use crate::follow::{Closure, LOCATE_TIMEOUT, Retries};
 
 /// Capacity of the event channel. It is small, so that backpressure reaches the shim, which counts the packets it
 /// drops.
 const QUEUE: usize = 4;
-/// How long to keep trying to locate a job, for example while its node's daemon restarts, before the stream fails.
-const LOCATE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to wait for the supervisor to find out why a shim closed a connection.
-const EXIT_STATUS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before locating the job again.
-const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The parameters of a packet capture.
 #[derive(Debug, Clone)]
@@ -46,15 +40,10 @@ pub fn local(job: Arc<LocalJob>, request: Request) -> mpsc::Receiver<CaptureEven
         if from_shim(&job, &request, &sender).await {
             return;
         }
-        let over = |phase: &Phase| matches!(phase, Phase::Ended(_) | Phase::MovedAway { .. } | Phase::Failed(_));
-        let last = match job.wait(EXIT_STATUS_TIMEOUT, over).await.map(|status| status.phase) {
-            Some(Phase::Ended(_)) => CaptureEvent::Ended,
-            Some(Phase::MovedAway { to }) => CaptureEvent::Moved { node: to },
-            Some(Phase::Failed(error)) => CaptureEvent::Failed(error),
-            _ => CaptureEvent::Failed(ApiError::new(
-                ErrorKind::Unavailable,
-                format!("the shim of job {} closed the connection", job.label()),
-            )),
+        let last = match Closure::of(&job).await {
+            Closure::Exited(_) => CaptureEvent::Ended,
+            Closure::Moved(to) => CaptureEvent::Moved { node: to },
+            Closure::Failed(error) => CaptureEvent::Failed(error),
         };
         // The client may have disconnected.
         let _ = sender.send(last).await;
@@ -129,10 +118,10 @@ async fn at(node: &Arc<Node>, node_name: &str, request: Request) -> Result<mpsc:
 pub fn following(node: Arc<Node>, mut node_name: String, request: Request) -> mpsc::Receiver<CaptureEvent> {
     let (sender, receiver) = mpsc::channel(QUEUE);
     task::spawn(async move {
-        let mut lost_since: Option<Instant> = None;
+        let mut retries = Retries::new(LOCATE_TIMEOUT);
         loop {
             let lost = match at(&node, &node_name, request.clone()).await {
-                Ok(events) => match pass(events, &sender, &mut lost_since).await {
+                Ok(events) => match pass(events, &sender, &mut retries).await {
                     Some(CaptureEvent::Moved { node: to }) => {
                         node_name.clone_from(&to);
                         if sender.send(CaptureEvent::Moved { node: to }).await.is_err() {
@@ -149,12 +138,9 @@ pub fn following(node: Arc<Node>, mut node_name: String, request: Request) -> mp
                 },
                 Err(error) => error,
             };
-            if lost_since.get_or_insert_with(Instant::now).elapsed() > LOCATE_TIMEOUT {
-                let _ = sender.send(CaptureEvent::Failed(lost)).await;
-                return;
+            if let Err(error) = retries.after(lost).await {
+                return drop(sender.send(CaptureEvent::Failed(error)).await);
             }
-            tracing::debug!(job = request.id, error = %lost, "lost the connection to the job, locating it again");
-            tokio::time::sleep(RETRY_DELAY).await;
             if let Some(current) = locate::current_node(&node, &request.id).await {
                 node_name = current;
             }
@@ -167,7 +153,7 @@ pub fn following(node: Arc<Node>, mut node_name: String, request: Request) -> mp
 async fn pass(
     mut events: mpsc::Receiver<CaptureEvent>,
     sender: &mpsc::Sender<CaptureEvent>,
-    lost_since: &mut Option<Instant>,
+    retries: &mut Retries,
 ) -> Option<CaptureEvent> {
     loop {
         let event = tokio::select! {
@@ -177,7 +163,7 @@ async fn pass(
         if is_final(&event) {
             return Some(event);
         }
-        *lost_since = None;
+        retries.reset();
         sender.send(event).await.ok()?;
     }
 }

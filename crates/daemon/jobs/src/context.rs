@@ -1,6 +1,6 @@
 //! The node with the subsystems that start and run jobs.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use daemon_cluster::load::context::LoadContext;
 use daemon_cluster::network::context::NetworkContext;
@@ -8,6 +8,7 @@ use daemon_cluster::placement::context::PlacementContext;
 use daemon_node::node::{Node, extends_node};
 use daemon_storage::context::StorageContext;
 use lifecycle::lease::Witness;
+use parking_lot::Mutex;
 
 pub struct JobContext {
     pub node: Arc<Node>,

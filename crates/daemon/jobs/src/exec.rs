@@ -21,19 +21,15 @@ use daemon_node::task::{self, boxed};
 use daemon_storage::containers::distribution;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::containers::definition;
 use crate::context::JobContext;
+use crate::follow::{LOCATE_TIMEOUT, Retries};
 use crate::users;
 
-/// How long a request waits for a job that is migrating, or whose node doesn't respond.
-const LOCATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a shim may take to start a command.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Initial and maximum delay before locating the job again.
-const RETRY: Duration = Duration::from_millis(5);
-const RETRY_MAX: Duration = Duration::from_millis(200);
 
 /// A reply, and the socket of its stream.
 type Opened = (ExecReply, Option<OwnedFd>);
@@ -94,7 +90,7 @@ pub async fn serve_peer(
 
 /// Sends the request to the job's node, retrying while the job migrates.
 async fn follow(node: &Arc<JobContext>, selector: &str, request: &ExecRequest) -> Result<Opened, ApiError> {
-    let (deadline, mut delay) = (Instant::now() + LOCATE_TIMEOUT, RETRY);
+    let mut retries = Retries::new(LOCATE_TIMEOUT);
     loop {
         let (found, id) = locate::find_part(node, selector).await?;
         let name = &found.name;
@@ -107,7 +103,7 @@ async fn follow(node: &Arc<JobContext>, selector: &str, request: &ExecRequest) -
             return Err(error.hint("restore it first: migd restore FILE"));
         }
         match open(node, &found, &id, request).await {
-            Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => sleep(delay).await,
+            Err(error) if error.kind == ErrorKind::Unavailable => retries.after(error).await?,
             // The client's later requests use this ID.
             Ok((mut reply, socket)) => {
                 (reply.id, reply.name) = (qualify(&reply.id, selector), qualify(&reply.name, selector));
@@ -115,7 +111,6 @@ async fn follow(node: &Arc<JobContext>, selector: &str, request: &ExecRequest) -
             }
             failed => return failed,
         }
-        delay = (delay * 2).min(RETRY_MAX);
     }
 }
 

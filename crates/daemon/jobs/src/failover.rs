@@ -5,6 +5,7 @@
 //! retries those that fail.
 
 use std::collections::{HashMap, HashSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -119,9 +120,9 @@ pub(crate) async fn retry(node: &Arc<JobContext>, job: &JobRecord) -> Result<(),
     fail_over(node, job, &mut HashSet::new()).await.map(drop)
 }
 
-/// Retries the lost jobs that failed to start. Only the first live node by name does this. Never returns.
+/// Retries the lost jobs that failed to start. Only the first live node by name does this.
 #[boxed]
-pub async fn run(node: Arc<JobContext>) {
+pub async fn run(node: Arc<JobContext>) -> Infallible {
     let (mut attempts, mut tidied) = (HashMap::<JobId, (Instant, Duration)>::new(), Instant::now());
     loop {
         tokio::time::sleep(TIMING.failover_interval).await;

@@ -5,6 +5,7 @@
 //! driver takes the job back.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,9 +27,9 @@ use crate::context::JobContext;
 use crate::failover::{self, Attempt};
 use crate::readiness;
 
-/// Watches the jobs with automatic failover. Never returns.
+/// Watches the jobs with automatic failover.
 #[boxed]
-pub async fn run(node: Arc<JobContext>) {
+pub async fn run(node: Arc<JobContext>) -> Infallible {
     let mut watched = HashMap::<String, JoinHandle<()>>::new();
     loop {
         watched.retain(|_, task| !task.is_finished());

@@ -6,7 +6,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::{ApiError, Exit, Lease, LeaseRequest};
@@ -19,6 +19,7 @@ use daemon_node::store::leases::{Appointment, Basis};
 use daemon_node::timing::TIMING;
 use lifecycle::lease::{Holder, Promise, Term};
 use nix::libc::CLOCK_BOOTTIME;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use sys::process::clock_ns;
 use tokio::task::JoinSet;
@@ -252,7 +253,7 @@ impl Keeper {
     }
 
     fn holder(&self) -> MutexGuard<'_, Holder<Peer>> {
-        self.holder.lock().unwrap_or_else(PoisonError::into_inner)
+        self.holder.lock()
     }
 }
 

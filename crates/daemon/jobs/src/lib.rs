@@ -54,6 +54,7 @@ pub mod driver;
 pub mod exec;
 pub mod failover;
 pub mod failover_options;
+mod follow;
 pub mod handover;
 mod held_addresses;
 pub mod launch;

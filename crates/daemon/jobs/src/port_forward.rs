@@ -17,15 +17,14 @@ use daemon_node::node::registry::Phase;
 use daemon_node::peer::{Feature, PeerStream, protocol, request};
 use daemon_node::task::{self, boxed};
 use tokio::net::UnixStream;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
+
+use crate::follow::Retries;
 
 /// How long a connection waits for a job that is paused, or whose node doesn't respond.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the job may take to accept a connection into its listen queue.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Initial and maximum delay before locating the job again.
-const RETRY: Duration = Duration::from_millis(10);
-const RETRY_MAX: Duration = Duration::from_millis(500);
 
 /// Handles [`api::DaemonRequest::PortForward`].
 #[boxed]
@@ -61,7 +60,7 @@ pub async fn serve_peer(node: &Node, mut stream: PeerStream, id: &str, port: Opt
 
 /// Connects to the job, retrying while it migrates. Returns its name, and the socket if there is a port.
 async fn follow(node: &Arc<Node>, selector: &str, port: Option<u16>) -> Result<(String, Option<OwnedFd>), ApiError> {
-    let (deadline, mut delay) = (Instant::now() + LOCATE_TIMEOUT, RETRY);
+    let mut retries = Retries::new(LOCATE_TIMEOUT);
     // The cache saves a listing for each connection, and its timeout while the store is down.
     let cached = node.job_cache.all().into_iter().find(|record| record.name == selector && !record.is_in_file());
     let mut cached = cached.map(|record| Located {
@@ -81,10 +80,9 @@ async fn follow(node: &Arc<Node>, selector: &str, port: Option<u16>) -> Result<(
         }
         match connect(node, &found, port).await {
             Ok(socket) => return Ok((found.name, socket)),
-            Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => sleep(delay).await,
+            Err(error) if error.kind == ErrorKind::Unavailable => retries.after(error).await?,
             Err(error) => return Err(error),
         }
-        delay = (delay * 2).min(RETRY_MAX);
     }
 }
 

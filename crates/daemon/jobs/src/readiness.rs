@@ -1,5 +1,6 @@
 //! Predicts whether a job of this node would fail over, with the checks that its failover makes. Changes nothing.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -23,9 +24,9 @@ const CONCURRENT_MAX: usize = 16;
 /// How long the check of one job may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Keeps [`LocalJob::is_failover_blocked`] up to date. Never returns.
+/// Keeps [`LocalJob::is_failover_blocked`] up to date.
 #[boxed]
-pub async fn run(node: Arc<JobContext>) {
+pub async fn run(node: Arc<JobContext>) -> Infallible {
     loop {
         tokio::time::sleep(TIMING.failover_interval * 3).await;
         blocked(&node).await;

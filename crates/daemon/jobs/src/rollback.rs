@@ -8,6 +8,7 @@ use std::time::Duration;
 use api::{ApiError, ErrorKind};
 use cluster_addr::{JobRecord, Owner};
 use daemon_node::node::members::Members;
+use daemon_node::node::phase::Detail;
 use daemon_node::node::registry::{LocalJob, Phase, Registry};
 use daemon_node::node::{Node, locate};
 use daemon_node::peer::protocol::Begun;
@@ -87,7 +88,7 @@ pub(crate) fn has_withdrawn(job: &LocalJob) -> bool {
 
 /// Waits for the source to take back a job that this node owns but never ran. Returns `true` if the source didn't.
 pub(crate) async fn leave_to_source(node: &Arc<Node>, job: &LocalJob) -> bool {
-    job.set(Phase::Unstarted, None);
+    job.explain(Detail::NeverRan);
     let here = Owner { node: node.name.clone(), epoch: job.file.epoch.saturating_add(1) };
     let is_here = |record: Option<JobRecord>| record.is_some_and(|record| record.owner == here);
     let until = Instant::now() + RECLAIM_TIMEOUT;

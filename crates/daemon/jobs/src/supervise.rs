@@ -11,6 +11,7 @@ use api::upgrade::VersionChange;
 use api::{ApiError, Connection, ErrorKind, Exit, ExitFile, ShimEvent, ShimRequest, unix_ms};
 use daemon_node::machine::ShimExit;
 use daemon_node::node::files::{self, read_exit};
+use daemon_node::node::phase::Detail;
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::node::{locate, view};
 use daemon_node::task::{self, Backoff};
@@ -177,22 +178,20 @@ impl Watcher {
                 Cause::Run | Cause::Start => job.event("start"),
             });
         }
-        let (observed, phase, epoch) = match event.clone() {
-            ShimEvent::Receiving => (Event::Migrating, Phase::Receiving, None),
-            ShimEvent::Running { epoch } => (Event::Running(epoch), Phase::Running, Some(epoch)),
-            ShimEvent::Moving { to } => (Event::Migrating, Phase::Moving { to }, None),
-            ShimEvent::Home { to, epoch } => (Event::Migrating, Phase::Home { to }, Some(epoch)),
+        let (observed, detail) = match event.clone() {
+            ShimEvent::Receiving => (Event::Migrating, Detail::None),
+            ShimEvent::Running { epoch } => (Event::Running(epoch), Detail::Epoch(epoch)),
+            ShimEvent::Moving { to } => (Event::Migrating, Detail::Target(to)),
+            ShimEvent::Home { to, epoch } => (Event::Migrating, Detail::HomeFor(to, epoch)),
             ShimEvent::Moved { to, epoch } => {
                 tracing::info!(job = job.label(), to, epoch, "moved away");
-                (Event::Migrating, Phase::MovedAway { to }, Some(epoch))
+                (Event::Migrating, Detail::Owner(to, Some(epoch)))
             }
             ShimEvent::Exited(exit) => return self.end(read_exit(&job.paths).unwrap_or(ExitFile::now(exit))).await,
             // `conclude` handles this, once nothing of the run is left.
             ShimEvent::Failed(_) => return,
         };
-        // First, so that the event precedes any request that has waited for the phase.
-        job.handle.notify(observed);
-        job.set(phase, epoch);
+        job.report(observed, detail).await;
     }
 
     /// Finds out what happened to a run whose shim is gone.
@@ -226,8 +225,7 @@ impl Watcher {
     async fn conclude_death(&self) {
         let (job, ended) = (&self.job, ExitFile::now(Exit::Lost));
         let (before, tail) = (job.status().phase, shim_log_tail(job));
-        job.set(Phase::Unclear, None);
-        job.handle.report(Event::Ended(self.describe(&ended))).await;
+        job.report(Event::Ended(self.describe(&ended)), Detail::None).await;
         if job.handle.wait(Duration::MAX, |status| status.state.transit.is_none()).await {
             tracing::error!(job = job.label(), "the shim died, which killed the job{tail}");
             files::keep_exit(&job.paths, &ended);
@@ -235,12 +233,12 @@ impl Watcher {
         }
         tracing::info!(job = job.label(), "the shim exited; the job is no longer on this node");
         match (locate::record_with_retry(&self.node.store, job.id()).await, before) {
-            (Some(claim), _) => job.set(Phase::MovedAway { to: claim.owner.node }, Some(claim.owner.epoch)),
+            (Some(claim), _) => job.explain(Detail::Owner(claim.owner.node, Some(claim.owner.epoch))),
             // The job has exited there.
-            (None, Phase::Moving { to } | Phase::Home { to }) => job.set(Phase::MovedAway { to }, None),
+            (None, Phase::Moving { to } | Phase::Home { to }) => job.explain(Detail::Owner(to, None)),
             (None, _) => {
                 let message = format!("job {} has exited on another node", job.label());
-                job.set(Phase::Failed(ApiError::new(ErrorKind::NotFound, message)), None);
+                job.explain(Detail::Failure(ApiError::new(ErrorKind::NotFound, message)));
             }
         }
     }
@@ -272,7 +270,7 @@ impl Watcher {
             tracing::info!(job = job.label(), %error, "the job did not arrive");
             job.handle.notify(Event::Left);
             job.handle.closed().await;
-            return job.set(Phase::Failed(error), None);
+            return job.explain(Detail::Failure(error));
         }
         tracing::warn!(job = job.label(), %error, "the job could not be started");
         let ended = match (&self.origin, error.kind) {
@@ -283,8 +281,7 @@ impl Watcher {
             _ => ExitFile::now(Exit::Code(125)),
         };
         if matches!(self.origin, Origin::Launched(Cause::Run, _)) {
-            job.set(Phase::Failed(error.clone()), None);
-            return job.handle.notify(Event::NotExecuted(self.describe(&ended), error));
+            return job.report(Event::NotExecuted(self.describe(&ended), error.clone()), Detail::Failure(error)).await;
         }
         files::keep_exit(&job.paths, &ended);
         let message = format!("can't start job {} on node {}: {}", job.label(), self.node.name, error.message);
@@ -310,14 +307,14 @@ impl Watcher {
         ) {
             self.node.events.emit(exit_event(job, &ended));
         }
-        job.set(Phase::Ended(ended), None);
+        job.explain(Detail::Exit(ended));
     }
 
     /// Removes what the shim may have left in the kernel, unless another job has the address by now.
     fn clean_up(&self) {
         let Watcher { node, job, .. } = self;
         let has_address = |other: &Arc<LocalJob>| {
-            let over = matches!(other.status().phase, Phase::Ended(_) | Phase::Failed(_) | Phase::MovedAway { .. });
+            let over = other.status().phase.is_over();
             other.file.address == job.file.address
                 && !Arc::ptr_eq(other, job)
                 && !over

@@ -4,6 +4,7 @@
 //! and then enters the node in the [census].
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -24,9 +25,9 @@ use crate::tombstones;
 /// Interval between checks whether a job without files still runs.
 const STRAY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Sweeps at the start, and then on request. Never returns.
+/// Sweeps at the start, and then on request.
 #[boxed]
-pub async fn run(node: Arc<JobContext>) {
+pub async fn run(node: Arc<JobContext>) -> Infallible {
     loop {
         let mut backoff = Backoff::default();
         while !sweep(&node).await.inspect_err(|error| tracing::debug!(%error, "can't sweep yet")).unwrap_or(false) {

@@ -1,6 +1,7 @@
 //! Declares jobs lost whose leases have expired, and replaces them: the witness's side of [`lifecycle::lease`].
 
-use std::sync::{Arc, PoisonError};
+use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::ApiError;
@@ -35,9 +36,9 @@ pub fn renew(node: &JobContext, from: String, term: Term) -> bool {
     with(node, |witness, now_ms| witness.handle_renewal(&from, term, now_ms))
 }
 
-/// Never returns.
+///
 #[boxed]
-pub async fn run(node: Arc<JobContext>) {
+pub async fn run(node: Arc<JobContext>) -> Infallible {
     let (mut is_due, mut searched, mut cut_off) = (false, Instant::now(), None);
     loop {
         sleep(CHECK_INTERVAL).await;
@@ -93,6 +94,6 @@ async fn replace(node: Arc<JobContext>, job: JobRecord) {
 
 /// Reads the clock under the lock, so that the witness never sees it go backwards.
 fn with<T>(node: &JobContext, call: impl FnOnce(&mut Witness<String>, u64) -> T) -> T {
-    let mut witness = node.witness.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut witness = node.witness.lock();
     call(&mut witness, now_ms())
 }

@@ -1,5 +1,6 @@
 //! Reports the state of the service to systemd, see sd_notify(3). Does nothing when no service manager listens.
 
+use std::convert::Infallible;
 use std::ffi::OsStr;
 use std::io;
 use std::os::linux::net::SocketAddrExt;
@@ -28,9 +29,9 @@ pub(crate) fn status(text: &str) {
 
 /// Shows systemd's watchdog that the runtime still schedules tasks. Returns at once if the unit has none.
 #[boxed]
-pub async fn feed_watchdog() {
+pub async fn feed_watchdog() -> Infallible {
     let timeout_us = std::env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok()).filter(|it| *it > 0);
-    let Some(timeout) = timeout_us.map(std::time::Duration::from_micros) else { return };
+    let Some(timeout) = timeout_us.map(std::time::Duration::from_micros) else { return std::future::pending().await };
     loop {
         notify("WATCHDOG=1");
         tokio::time::sleep(timeout / 4).await;

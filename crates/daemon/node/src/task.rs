@@ -1,7 +1,13 @@
 //! Starts and supervises tasks, and paces their retries.
 
+use std::convert::Infallible;
 use std::pin::Pin;
 use std::time::Duration;
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tracing::Instrument;
 
 /// Makes an `async fn` return a `Pin<Box<dyn Future + Send>>`.
 ///
@@ -9,10 +15,6 @@ use std::time::Duration;
 /// one that isn't generic is compiled once, in its own crate. Its body is an `async move` block, so an argument that
 /// the body doesn't use is dropped before the future runs.
 pub use async_recursion::async_recursion as boxed;
-use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
-use tracing::Instrument;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
@@ -44,6 +46,11 @@ impl Supervisor {
     pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
         let future: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(future);
         self.supervise(name, spawn(future.instrument(tracing::debug_span!("task", name))));
+    }
+
+    /// Starts a task that must last as long as the daemon, and so can't return.
+    pub fn spawn_loop(&self, name: &'static str, future: impl Future<Output = Infallible> + Send + 'static) {
+        self.spawn(name, async { match future.await {} });
     }
 
     /// Waits for a task to die, and returns its name.

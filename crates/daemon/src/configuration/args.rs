@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use api::CpuBaseline;
 use cluster_addr::store::etcd::EtcdLocation;
-use daemon_cluster::network::options::NetworkArgs;
+use daemon_cluster::network::options::NodeOptions;
 use daemon_node::topology::Reach;
 use host::units::parse_size;
 use identity::token::Token;
@@ -15,10 +15,10 @@ use tracing::level_filters::LevelFilter;
 
 use super::limits::LimitArgs;
 
-/// Arguments of `migd daemon`. The command also accepts the options of [`NetworkArgs`] and [`LimitArgs`], which are
+/// Arguments of `migd daemon`. The command also accepts the options of [`NodeOptions`] and [`LimitArgs`], which are
 /// parsed separately.
 #[derive(Debug, Clone, clap::Args)]
-#[command(args = NetworkArgs::arguments(), args = LimitArgs::arguments())]
+#[command(args = NodeOptions::arguments(), args = LimitArgs::arguments())]
 pub struct Args {
     /// Read options from this TOML file, whose keys are the long option names. Command-line options win. Options set in
     /// neither place are detected: the cluster from the state directory, --listen and --uplink from the default route

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use api::{Finding, unix_ms};
 use daemon_node::node::Node;
-use daemon_storage::attach::fallback;
 
 /// A copy is outdated once it has missed two refreshes, and by at least this long.
 const LATE_MIN: Duration = Duration::from_secs(30);

@@ -3,6 +3,7 @@
 //! Every node asks periodically, and so learns which one can [take over](super::takeover). A backup is replaced only
 //! by a later one, and deleted only when it is forbidden or no longer needed.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -89,8 +90,8 @@ impl Keeper {
         Keeper { node, is_willing, held, problem: None }
     }
 
-    /// Refreshes or deletes the backup. Never returns.
-    pub async fn run(mut self) {
+    /// Refreshes or deletes the backup.
+    pub async fn run(mut self) -> Infallible {
         loop {
             let (node, began) = (Arc::clone(&self.node), Instant::now());
             let result = match node.store.backend() {

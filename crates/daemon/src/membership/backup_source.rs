@@ -3,7 +3,6 @@
 //! The backup contains the CA key, so the choice is recorded in the store and changes only if the *keeper* is gone. The
 //! keeper is listed as a holder of that key before it gets it, so that expelling it has the consequences for one.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::{ApiError, ErrorKind, unix_ms};
@@ -19,6 +18,7 @@ use daemon_node::store::keys::BACKUP_KEEPER;
 use daemon_node::store::manifests::commit;
 use daemon_node::task::boxed;
 use identity::Subject;
+use parking_lot::Mutex;
 
 use super::backup;
 
@@ -120,7 +120,7 @@ impl BackupSource {
             found.as_ref().and_then(|found| cluster_addr::records::decode(BACKUP_KEEPER, &found.value).ok());
         let is_fit = query.is_willing && query.problem.is_none();
         let silence = {
-            let mut seen = self.keeper_seen.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut seen = self.keeper_seen.lock();
             seen.take_if(|_| is_fit && recorded.as_ref() == Some(&query.from));
             seen.get_or_insert_with(Instant::now).elapsed()
         };
@@ -140,7 +140,7 @@ impl BackupSource {
                 None => change.delete(BACKUP_KEEPER),
             };
             commit(&node.store, &change).await.map_err(explain)?;
-            *self.keeper_seen.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.keeper_seen.lock() = None;
             tracing::info!(node = keeper, "the keeper of the cluster store's backup has changed");
         }
         Ok(keeper)

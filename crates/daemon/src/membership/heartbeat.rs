@@ -1,5 +1,6 @@
 //! Heartbeats between nodes, and the node list that is derived from them.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,13 +32,15 @@ pub const UNENCRYPTED_WARNING: &str = "traffic between nodes is unencrypted, and
      this: migd cluster secure";
 
 /// Refreshes the node list and pings the nodes periodically; in a large cluster, only those that [`schedule`] chooses.
-/// Never returns.
-pub async fn run(node: Arc<MembershipContext>) {
+///
+pub async fn run(node: Arc<MembershipContext>) -> Infallible {
     let mut ticks = tokio::time::interval(TIMING.heartbeat_interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut list, mut topology) = (NodeListWatch::default(), topology_watch::Inputs::default());
     let mut moves = node.store.location().changes();
-    for beat in 1u32.. {
+    let mut beat = 0_u32;
+    loop {
+        beat = beat.wrapping_add(1);
         ticks.tick().await;
         let is_large = node.members.is_large();
         if !is_large || moves.has_changed().unwrap_or(false) {

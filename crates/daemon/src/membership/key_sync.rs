@@ -1,5 +1,6 @@
 //! Keeps this node's view of admitted and expelled keys in sync with the store.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ use super::expel;
 /// Delay before a new watch after the last one ended.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Watches the membership records and applies their changes. Never returns.
-pub async fn watch(node: Arc<Node>) {
+/// Watches the membership records and applies their changes.
+pub async fn watch(node: Arc<Node>) -> Infallible {
     loop {
         if let Ok(cluster) = node.store.cluster()
             && let Err(error) = watch_once(&node, cluster).await

@@ -5,8 +5,10 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Limits on all connections: in total, and per source address. A node that serves the store has six from each node.
 const OPEN: Limit = Limit { all: 16_384, each: 1024 };
@@ -69,7 +71,7 @@ pub struct Ticket {
 
 impl ConnectionLimits {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Takes a slot for a connection from this address; `None` if a limit is reached.

@@ -1,5 +1,6 @@
 //! Serves `control.sock`, for the command line and the shims.
 
+use std::convert::Infallible;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -26,8 +27,8 @@ use daemon_node::node::containers::qualify;
 use daemon_node::node::locate::{self, Located};
 use daemon_node::node::registry::Registry;
 use daemon_node::node::shim_link::Link;
-use daemon_node::task::boxed;
-use daemon_node::{peer, task};
+use daemon_node::peer;
+use daemon_node::task::{self, boxed};
 use daemon_storage::{commands, send};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -57,8 +58,8 @@ const REQUEST_BYTES: usize = 16 << 20;
 /// Maximum bytes of standard input that a client may send before the job has accepted them. `migd run` sends 256 KB.
 const INPUT_BYTES: u64 = 16 << 20;
 
-/// Accepts and serves connections. Never returns.
-pub async fn serve(node: Arc<Daemon>, listener: UnixListener) {
+/// Accepts and serves connections.
+pub async fn serve(node: Arc<Daemon>, listener: UnixListener) -> Infallible {
     let (connections, arriving) = (Semaphore::new(CONNECTIONS_MAX), Semaphore::new(ARRIVING_MAX));
     let (connections, arriving) = (Arc::new(connections), Arc::new(arriving));
     let readers = Arc::new(Semaphore::new(READERS_MAX));

@@ -13,7 +13,7 @@ use daemon_node::task::boxed;
 use daemon_storage::attach::fetch;
 use daemon_storage::containers::own_volumes;
 use daemon_storage::context::StorageContext;
-use daemon_storage::{deletion, registration, resize, superseded};
+use daemon_storage::{deletion, registration, resize};
 
 #[boxed]
 pub async fn serve(node: &Arc<StorageContext>, stream: &mut PeerStream, request: CopyRequest) -> io::Result<()> {

@@ -43,8 +43,8 @@ struct Exporter {
 }
 
 /// Serves the metrics at `address`. Returns only if there is none.
-pub async fn serve(node: Arc<MonitorContext>, address: Option<SocketAddr>) {
-    let Some(address) = address else { return };
+pub async fn serve(node: Arc<MonitorContext>, address: Option<SocketAddr>) -> Infallible {
+    let Some(address) = address else { return std::future::pending().await };
     let listener = bind(address).await;
     tracing::info!(%address, "serving metrics");
     let (exporter, limits) =

@@ -1,5 +1,6 @@
 //! Serves the peer port, for other daemons.
 
+use std::convert::Infallible;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -77,8 +78,8 @@ enum Caller {
     Absent,
 }
 
-/// Accepts and serves connections. Never returns.
-pub async fn serve(node: Arc<Daemon>, listener: TcpListener) {
+/// Accepts and serves connections.
+pub async fn serve(node: Arc<Daemon>, listener: TcpListener) -> Infallible {
     let limits = Arc::new(ConnectionLimits::default());
     loop {
         match listener.accept().await {

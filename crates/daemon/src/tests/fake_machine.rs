@@ -50,10 +50,10 @@ impl Machine for FakeMachine {
         let running = RunningShim { job: id, directory: job.root().to_owned(), process: 1 };
         let entry = (self.name.clone(), running);
         let shims = Arc::clone(&self.host.shims);
-        shims.lock().unwrap().push(entry.clone());
+        shims.lock().push(entry.clone());
         let shim = self.host.runtime.as_ref().unwrap().spawn(async move {
             let slowly = Shim::run(job, UnixListener::from_std(listener).unwrap()).await;
-            shims.lock().unwrap().retain(|shim| *shim != entry);
+            shims.lock().retain(|shim| *shim != entry);
             slowly
         });
         Ok(Box::pin(async move {
@@ -66,7 +66,7 @@ impl Machine for FakeMachine {
 
     fn route_via(&self, address: IpAddr, node: &NodeAddress, _: bool) -> io::Result<bool> {
         let via = node.hop_for(address).ok_or(io::ErrorKind::AddrNotAvailable)?;
-        self.host.routes.lock().unwrap().insert((self.name.clone(), address), via);
+        self.host.routes.lock().insert((self.name.clone(), address), via);
         Ok(false)
     }
 
@@ -81,12 +81,12 @@ impl Machine for FakeMachine {
     }
 
     fn unroute(&self, address: IpAddr, _: bool) -> io::Result<()> {
-        self.host.routes.lock().unwrap().remove(&(self.name.clone(), address));
+        self.host.routes.lock().remove(&(self.name.clone(), address));
         Ok(())
     }
 
     fn routed_addresses(&self) -> Vec<IpAddr> {
-        let routes = self.host.routes.lock().unwrap();
+        let routes = self.host.routes.lock();
         routes.keys().filter(|(name, _)| *name == self.name).map(|(_, address)| *address).collect()
     }
 
@@ -107,7 +107,7 @@ impl Machine for FakeMachine {
     }
 
     fn faults(&self, _: &std::path::Path) -> Vec<Finding> {
-        self.host.faults.lock().unwrap().get(&self.name).cloned().into_iter().collect()
+        self.host.faults.lock().get(&self.name).cloned().into_iter().collect()
     }
 
     fn respects_firewall(&self) -> bool {
@@ -119,7 +119,7 @@ impl Machine for FakeMachine {
     }
 
     fn shims(&self) -> Vec<RunningShim> {
-        let shims = self.host.shims.lock().unwrap();
+        let shims = self.host.shims.lock();
         shims.iter().filter(|(name, _)| *name == self.name).map(|(_, shim)| shim.clone()).collect()
     }
 

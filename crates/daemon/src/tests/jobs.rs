@@ -181,7 +181,7 @@ async fn a_job_without_files_keeps_its_address_until_it_ends() {
     let b = cluster.daemon("B", Some(peer), JoinMode::Join(a.peer)).await;
     assert_eq!(kind(b.run("web", "prog", "B").await.unwrap_err()), ErrorKind::Conflict);
     assert!(a.job("web").await.is_some_and(|found| found.address == job.address));
-    cluster.host.shims.lock().unwrap().clear();
+    cluster.host.shims.lock().clear();
     until(async || b.run("web", "prog", "B").await.ok()).await;
 }
 
@@ -192,7 +192,7 @@ async fn a_refusal_quotes_the_doctor_finding() {
     a.run("web", "prog", "A").await.unwrap();
     let fault = Finding::new("there are no wheels", "nothing rolls", "buy wheels");
     let plant = |node: &str, prevented| {
-        cluster.host.faults.lock().unwrap().insert(node.into(), fault.clone().preventing(prevented));
+        cluster.host.faults.lock().insert(node.into(), fault.clone().preventing(prevented));
     };
     plant("A", Prevented::Move);
     let request = request::Migrate::new("web".into(), "B".into(), Default::default());

@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixListener as StdListener;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::{request, *};
@@ -31,15 +31,16 @@ use daemon_node::peer::protocol::{StoreReply, StoreRequest, StoreResponse};
 use daemon_node::peer::request::PeerRequest;
 use daemon_node::state_dir::write_json;
 use daemon_node::topology::Reach;
-use fake_machine::{FakeHost, FakeMachine, text};
 use host::paths::{JobPaths, StatePaths};
 use ipnet::IpNet;
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::watch;
 
 use crate::membership::join::JoinMode;
 use crate::startup::{Settings, serve};
+use fake_machine::{FakeHost, FakeMachine, text};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const STEP: Duration = Duration::from_millis(5);
@@ -129,7 +130,7 @@ impl TestCluster {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let paths = StatePaths::new(self.dir.path().join(machine));
         let listen = listen.unwrap_or_else(|| "127.0.0.1:0".parse().unwrap());
-        let mut network = crate::NetworkArgs::default();
+        let mut network = crate::NodeOptions::default();
         network.tcp = self.tcp;
         let settings = Settings {
             name: name.into(),
@@ -161,7 +162,7 @@ impl TestCluster {
     }
 
     fn route(&self, node: &str, address: impl Into<IpAddr>) -> Option<IpAddr> {
-        self.host.routes.lock().unwrap().get(&(node.to_owned(), address.into())).copied()
+        self.host.routes.lock().get(&(node.to_owned(), address.into())).copied()
     }
 }
 

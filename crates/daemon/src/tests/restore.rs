@@ -87,21 +87,21 @@ async fn a_backup_revives_no_job_that_has_moved_or_was_removed() {
     let (b, c) = (cluster.join("B", &a, token.clone()).await, cluster.join("C", &a, token).await);
     let moved = a.run_for("moved", "prog", "A", true).await.unwrap();
     b.run_for("removed", "prog", "B", true).await.unwrap();
-    let shim = cluster.host.shims.lock().unwrap().last().unwrap().clone();
+    let shim = cluster.host.shims.lock().last().unwrap().clone();
     let copy = a.backup().await;
     assert!(matches!(a.move_job("moved", "C").await, MigrationEvent::Done(_)));
     b.lifecycle("removed", LifecycleRequest::Stop(StopOptions::default())).await.unwrap();
     b.client.call(&request::Remove::new("removed".into())).await.unwrap();
 
     // The removed job's shim is slow to exit.
-    until(async || (!cluster.host.shims.lock().unwrap().contains(&shim)).then_some(())).await;
-    cluster.host.shims.lock().unwrap().push(shim.clone());
+    until(async || (!cluster.host.shims.lock().contains(&shim)).then_some(())).await;
+    cluster.host.shims.lock().push(shim.clone());
 
     let [_, place, silent] = [a, b, c].map(Daemon::kill);
     restore(&cluster.dir.path().join("B"), &copy).await.unwrap();
     let b = cluster.daemon_with("B", Some(place), JoinMode::Create { prefixes: Vec::new() }, Enrollment::NewCa).await;
     tokio::time::sleep(STEP * 100).await;
-    cluster.host.shims.lock().unwrap().retain(|other| *other != shim);
+    cluster.host.shims.lock().retain(|other| *other != shim);
     until(async || b.job("removed").await.is_none().then_some(())).await;
     let ForgottenNode { restarted, waiting, .. } = b.forget("A").await;
     assert!(restarted.is_empty() && waiting[0].reason.contains("has not registered"), "{waiting:?}");

@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::mpsc;
 
 use api::{ApiError, ErrorKind, HeldFile, JobStorage, Source, Usage};
 use daemon_node::task::boxed;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 /// Ends the wait of a pause, with the result of the last round.
@@ -59,7 +60,7 @@ impl CheckpointPauses {
     }
 
     fn subscribers(&self) -> MutexGuard<'_, HashMap<String, mpsc::Sender<Reply>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -4,16 +4,18 @@
 //! directory on a file server that hangs must not delay the guard of the managed volumes.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use api::{JobStorage, StorageHealth};
 use daemon_node::node::Node;
 use daemon_node::state_dir;
 use host::paths::StatePaths;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use volumes::{DiskUsage, SpaceGuard, VolumeState};
 
@@ -46,27 +48,27 @@ pub fn start(node: &Arc<Node>) {
     let (mut guard, states) = (SpaceGuard::new(node.paths.volumes()), Arc::<Mutex<States>>::default());
     let (latest, mut last_error) = (Arc::clone(&states), None::<io::ErrorKind>);
     let adapt = move || match guard.tick() {
-        Ok(Some(found)) => *latest.lock().unwrap_or_else(PoisonError::into_inner) = found,
+        Ok(Some(found)) => *latest.lock() = found,
         Err(error) if last_error.replace(error.kind()) != Some(error.kind()) => {
             tracing::warn!(%error, "can't limit the managed volumes to the disk's free space");
         }
         _ => {}
     };
-    node.tasks.spawn("volume space", repeat(SpaceGuard::PERIOD, Box::new(adapt)));
+    node.tasks.spawn_loop("volume space", repeat(SpaceGuard::PERIOD, Box::new(adapt)));
     let owner = Arc::downgrade(node);
     let examine = move || {
         // The thread outlasts the daemon's tasks, and must not keep the store open.
         let Some(owner) = owner.upgrade() else { return };
         state_dir::reserve_space(&owner.paths);
         volumes::Image::remove_idle_devices();
-        let states = states.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let states = states.lock().clone();
         examine_jobs(&owner, &states);
     };
-    node.tasks.spawn("storage health", repeat(PERIOD, Box::new(examine)));
+    node.tasks.spawn_loop("storage health", repeat(PERIOD, Box::new(examine)));
 }
 
 /// Repeats `step` in a thread until this future is dropped, and passes on its panic.
-async fn repeat(period: Duration, mut step: Box<dyn FnMut() + Send>) {
+async fn repeat(period: Duration, mut step: Box<dyn FnMut() + Send>) -> Infallible {
     let ((_wanted, dropped), (alive, died)) = (mpsc::channel::<()>(), oneshot::channel::<()>());
     let thread = std::thread::spawn(move || {
         let _alive = alive;
@@ -75,9 +77,7 @@ async fn repeat(period: Duration, mut step: Box<dyn FnMut() + Send>) {
         }
     });
     let _ = died.await;
-    if let Err(panic) = thread.join() {
-        std::panic::resume_unwind(panic);
-    }
+    std::panic::resume_unwind(thread.join().expect_err("it repeats while this future exists"))
 }
 
 fn examine_jobs(node: &Node, states: &States) {
@@ -89,7 +89,7 @@ fn examine_jobs(node: &Node, states: &States) {
         if !health.failed_volumes.is_empty() && health.failed_volumes != job.storage_health().failed_volumes {
             tracing::error!(job = job.label(), volumes = ?health.failed_volumes, "a volume has failed; restart the job");
         }
-        *job.storage_health.lock().unwrap_or_else(PoisonError::into_inner) = health;
+        *job.storage_health.lock() = health;
     }
 }
 

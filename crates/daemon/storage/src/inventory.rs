@@ -4,11 +4,11 @@
 
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
 use cluster_addr::VolumeRecord;
 use host::durable;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use volumes::{Baseline, Location, Storage};
@@ -67,7 +67,7 @@ pub fn read<T: DeserializeOwned>(storage: &Storage, id: &str, extension: &str) -
 /// Durably replaces a file, or without `content` removes it.
 pub fn write(storage: &Storage, id: &str, extension: &str, content: Option<Vec<u8>>) {
     static WRITING: Mutex<()> = Mutex::new(());
-    let _alone = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = WRITING.lock();
     let written = storage.own_file(id, extension).map_err(io::Error::other).and_then(|path| match content {
         Some(content) if fs::read(&path).is_ok_and(|former| former == content) => Ok(()),
         Some(content) => {

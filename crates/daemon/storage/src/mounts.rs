@@ -7,7 +7,7 @@ use api::{Alias, ApiError, Bind, ErrorKind, JobStorage, Mount, NodeSource, Sourc
 use checkpoint::COVER_DIRECTORY;
 use volumes::{Location, Root, Selection, Storage};
 
-use crate::{bind_files, binds, copies, devices, inventory};
+use crate::{bind_files, copies, devices, inventory};
 
 /// The file that a job finds in place of a stale copy.
 const NOTICE: (&str, &str) = (

@@ -11,11 +11,12 @@ use api::{ApiError, ErrorKind, FileIdentity, FilePath, HeldFile, JobStorage, Mou
 use sys::fs::anonymous_device;
 use volumes::{FileKind, Location, Root, Selection, Status, Storage, StorageError};
 
-use crate::bind_files::{self, loan};
+use crate::bind_files;
+use crate::bind_files::loan::Fingerprint;
 use crate::dependents::{self, Sign};
 use crate::job_root::JobRoot;
 use crate::lock_tables::LockTables;
-use crate::{binds, copies, devices, paths};
+use crate::{copies, devices, paths};
 
 /// How long the processes of a checkpointed job may take to release its device numbers.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -93,7 +94,7 @@ pub(crate) fn check(node: &Storage, name: &str, snapshot: &StorageSnapshot) -> s
     for (index, inner, fingerprint) in &snapshot.bound_files {
         let Some(Mount { source: Source::Bind(bind), .. }) = snapshot.storage.mounts.get(*index) else { continue };
         let source = bind_files::source(node, bind).map_err(ApiError::internal)?;
-        if loan::fingerprint(&within(&source, inner)).as_ref() != Some(fingerprint) {
+        if Fingerprint::of(&within(&source, inner)).is_none_or(|found| found.to_string() != *fingerprint) {
             return Err(changed(within(Path::new(&bind.path), inner).display().to_string()));
         }
     }
@@ -121,7 +122,7 @@ fn bound_files(root: &JobRoot, storage: &JobStorage, files: &[HeldFile]) -> Vec<
         let (index, inner) = around.min_by_key(|(_, inner)| inner.as_os_str().len())?;
         let Source::Bind(_) = storage.mounts[index].source else { return None };
         let file = root.pin(&path).filter(|file| file.status.kind == FileKind::Regular)?;
-        Some((index, inner.to_owned().into(), loan::fingerprint(&file.link())?))
+        Some((index, inner.to_owned().into(), Fingerprint::of(&file.link())?.to_string()))
     };
     files.iter().map(|file| file.path.to_path_buf()).chain(written).filter_map(describe).collect()
 }

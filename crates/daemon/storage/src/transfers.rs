@@ -3,15 +3,17 @@
 use std::collections::HashMap;
 use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, RwLock, watch};
 
 use crate::plan::Planner;
 use crate::standby_link::StandbyLink;
 
-/// A planner that the migration and the shim's requests share; `None` once the migration has ended.
-pub(crate) type Shared = Arc<Mutex<Option<Planner>>>;
+/// A planner that the migration and the shim's requests share; `None` once the migration has ended. A panic
+/// poisons it.
+pub(crate) type Shared = Arc<std::sync::Mutex<Option<Planner>>>;
 
 /// Migrations and dry runs of one job to one node share this, and the opening of a standby link has it alone. Otherwise
 /// each could wait for the locks that the other has taken on that node's copies.
@@ -38,7 +40,7 @@ pub(crate) struct Incoming {
 impl Incoming {
     /// The time of the last point that it has brought.
     pub(crate) fn since_ms(&self) -> Option<u64> {
-        *self.since_ms.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.since_ms.lock()
     }
 
     /// Closes its connection.
@@ -66,13 +68,12 @@ pub struct Transfers {
 impl Transfers {
     /// The planners.
     pub(crate) fn planners(&self) -> MutexGuard<'_, HashMap<String, Outgoing>> {
-        self.planners.lock().unwrap_or_else(PoisonError::into_inner)
+        self.planners.lock()
     }
 
     /// Registers the fetch of a volume while the result exists, which takes the bytes sent.
     pub(crate) fn track(&self, volume: &str, target: &str) -> impl FnMut(u64) + Send + use<> {
-        let (sent, mut all) =
-            (Arc::new(AtomicU64::new(0)), self.fetches.lock().unwrap_or_else(PoisonError::into_inner));
+        let (sent, mut all) = (Arc::new(AtomicU64::new(0)), self.fetches.lock());
         all.retain(|_, (_, sent)| sent.strong_count() > 0);
         all.insert(volume.to_owned(), (target.to_owned(), Arc::downgrade(&sent)));
         move |bytes| sent.store(bytes, Ordering::Relaxed)
@@ -80,13 +81,13 @@ impl Transfers {
 
     /// See [`api::CopyView::sending`].
     pub(crate) fn progress_of(&self, volume: &str) -> Option<(String, u64)> {
-        let (target, sent) = self.fetches.lock().unwrap_or_else(PoisonError::into_inner).get(volume)?.clone();
+        let (target, sent) = self.fetches.lock().get(volume)?.clone();
         Some((target, sent.upgrade()?.load(Ordering::Relaxed)))
     }
 
     /// The gate for a job's transfers to node `target`.
     pub(crate) fn gate(&self, job: &str, target: &str) -> Arc<Gate> {
-        let mut gates = self.gates.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut gates = self.gates.lock();
         gates.retain(|_, gate| gate.strong_count() > 0);
         let known = gates.entry((job.to_owned(), target.to_owned())).or_default();
         let gate = known.upgrade().unwrap_or_default();
@@ -96,26 +97,26 @@ impl Transfers {
 
     /// The link to a job's standby copy.
     pub(crate) fn standby_link(&self, job: &str) -> Option<Arc<StandbyLink>> {
-        self.standby_links.lock().unwrap_or_else(PoisonError::into_inner).get(job)?.upgrade()
+        self.standby_links.lock().get(job)?.upgrade()
     }
 
     /// Registers a job's link for as long as it exists.
     pub(crate) fn add_standby_link(&self, job: &str, link: &Arc<StandbyLink>) {
-        let mut links = self.standby_links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.standby_links.lock();
         links.retain(|_, link| link.strong_count() > 0);
         links.insert(job.to_owned(), Arc::downgrade(link));
     }
 
     /// The link that writes to this node's copy of a volume.
     pub(crate) fn incoming(&self, volume: &str) -> Option<Arc<Incoming>> {
-        let mut all = self.incoming.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.incoming.lock();
         all.retain(|incoming| incoming.upgrade().is_some_and(|it| it.ended.has_changed().is_ok()));
         all.iter().filter_map(Weak::upgrade).find(|incoming| incoming.volumes.iter().any(|it| it == volume))
     }
 
     /// Registers a link to this node until it ends.
     pub(crate) fn add_incoming(&self, incoming: &Arc<Incoming>) {
-        self.incoming.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(incoming));
+        self.incoming.lock().push(Arc::downgrade(incoming));
     }
 
     /// Records that a job has left, until [`Transfers::remove_leftover`].
@@ -137,6 +138,6 @@ impl Transfers {
     }
 
     fn remains(&self) -> MutexGuard<'_, Vec<String>> {
-        self.remains.lock().unwrap_or_else(PoisonError::into_inner)
+        self.remains.lock()
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::fmt::{Debug, Display};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::NamespaceResourceScope;
@@ -11,6 +10,7 @@ use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::runtime::controller;
 use kube::runtime::events::{Event, EventType, Recorder};
 use kube::{Api, Resource, ResourceExt};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -39,7 +39,7 @@ impl Backoff {
     /// Schedules the next attempt. The delay doubles while one failure follows the other.
     pub fn retry<K: Resource<DynamicType = ()>>(&self, object: &K) -> controller::Action {
         METRICS.failures.with_label_values(&[K::kind(&())]).inc();
-        let mut delays = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut delays = self.0.lock();
         delays.retain(|_, (failed_at, delay)| failed_at.elapsed() < *delay + RETRY_DELAY_MAX);
         let delay = delays.get(&object.uid()).map_or(RETRY_DELAY_MIN, |(_, last)| RETRY_DELAY_MAX.min(2 * *last));
         delays.insert(object.uid(), (Instant::now(), delay));

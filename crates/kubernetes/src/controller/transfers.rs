@@ -3,10 +3,11 @@
 //! A daemon completes or aborts a migration without its client, so nothing here needs to outlast the controller.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use api::{Client, ClientError, HistoryQuery, MigrationEvent, MigrationOptions, MigrationOutcome, request};
 use kube::runtime::reflector::ObjectRef;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 
 use super::objects::describe;
@@ -121,5 +122,5 @@ impl Transfers {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

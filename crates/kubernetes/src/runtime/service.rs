@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
 use api::exec::{ExecRequest, WindowSize};
@@ -17,6 +17,7 @@ use containerd_shim::protos::ttrpc;
 use containerd_shim::util::{convert_to_any, read_spec};
 use containerd_shim::{Error, ExitSignal, Task, TtrpcContext, TtrpcResult};
 use oci_spec::runtime::{LinuxNamespaceType, Process, Spec};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
@@ -311,5 +312,5 @@ fn failure(error: anyhow::Error) -> ttrpc::Error {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Every change under these locks is a single assignment.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

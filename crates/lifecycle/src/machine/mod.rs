@@ -85,6 +85,22 @@ enum Run<X> {
     Left,
 }
 
+/// How far the job's latest run on this node has got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Progress {
+    /// Its shim has not reported yet.
+    Starting,
+    /// Its processes run.
+    Running,
+    /// Its shim sends or receives the job, or keeps only its sockets.
+    Migrating,
+    /// Its processes have exited, or its shim has died.
+    Ended,
+    /// Another node has the job.
+    Left,
+}
+
 /// The stages of a job's directory, in their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Directory {
@@ -203,6 +219,17 @@ impl<D: Definition> Machine<D> {
     /// The operation that has reserved the job.
     pub fn operation(&self) -> Option<Operation> {
         self.operation
+    }
+
+    /// How far the latest run has got. The next one counts from its launch.
+    pub fn progress(&self) -> Progress {
+        match if let Run::Ready(last) = &self.run { last } else { &self.run } {
+            Run::Never | Run::Unknown | Run::Ready(_) | Run::Starting(_) => Progress::Starting,
+            Run::Running => Progress::Running,
+            Run::Migrating => Progress::Migrating,
+            Run::Ended { .. } => Progress::Ended,
+            Run::Left => Progress::Left,
+        }
     }
 
     /// How the job's last run ended, unless the next has begun.

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::added_containers::{ContainerState, ContainerStatus};
@@ -13,6 +13,7 @@ use checkpoint::{Auxiliary, ExitStatus, Sandbox};
 use host::cgroups::JobCgroup;
 use host::paths::JobPaths;
 use lifecycle::containers::{Group, Member, Phase};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -86,7 +87,7 @@ impl Default for Containers {
 impl Containers {
     pub fn lock(&self) -> MutexGuard<'_, Table> {
         // Every change under the lock is complete before anything in it could panic.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The cgroups of the added containers.

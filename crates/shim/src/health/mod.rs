@@ -11,11 +11,10 @@ pub mod monitor;
 pub mod probe;
 mod record;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use api::{HealthCheck, HealthReport, HealthState, JobDefinition, JobSpec, Lifecycle};
 use host::paths::JobPaths;
 use nix::libc::{SIGINT, SIGTERM};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -68,7 +67,7 @@ impl Health {
 
     /// The job's health; `None` if it has no check.
     pub fn report(&self) -> Option<HealthReport> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         state.check.as_ref().map(|_| state.record.report.clone())
     }
 
@@ -133,7 +132,7 @@ impl Health {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.lock();
         // A watcher reads the state only once the caller has released it.
         self.changes.send_replace(());
         state

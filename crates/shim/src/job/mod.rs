@@ -20,6 +20,7 @@ use netplane::{CaptureSite, Engine, NetConfig, NetPlane, PeerNode, ThreadSetting
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use node_net::links::Links;
+use node_net::node_settings::{self, Firewall};
 
 use super::containers::table::{ContainersOffer, exit_of};
 use super::stdio::{ProgramEnds, Stdio};
@@ -137,7 +138,7 @@ impl JobEnvironment {
         let sandbox = Engine::create_sandbox(engine, |filter| match layers {
             Some(layers) => Sandbox::create_container(spec(filter), &mounts, layers),
             None if storage.storage.has_images() => Sandbox::create_hub(spec(filter), &mounts),
-            None => Sandbox::create_with_name_server(spec(filter), &mounts, super::services::name_server()),
+            None => Sandbox::new(spec(filter), &mounts, Some(super::services::name_server())),
         })?;
         let mut sandbox = sandbox.context("can't create the job's namespaces")?;
         shared.lease.set_init(sandbox.init_pid()).context("can't open the job's init")?;
@@ -153,10 +154,12 @@ impl JobEnvironment {
             }
         }
         let (links, tun) = match shared.firewall {
-            Some(firewall) => {
-                Links::create_with_firewall(firewall, &file.addresses(), &file.uplinks, shared.packet_max)?
+            Some(firewall) => Links::open(firewall, &file.addresses(), &file.uplinks, shared.packet_max)?,
+            None => {
+                node_settings::apply(Firewall::Respect, &file.uplinks);
+                node_settings::forward_for_all();
+                Links::open(Firewall::Respect, &file.addresses(), &file.uplinks, None)?
             }
-            None => Links::create(&file.addresses(), &file.uplinks)?,
         };
         let (device, user) = ((links.device(), links.mtu()), identity(&file.spec).uid);
         let (engine, eth0) = Engine::create(engine, sandbox.net_namespace(), &file.networks(), device, user)?;

@@ -2,9 +2,10 @@
 
 use std::net::Shutdown;
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use sys::socket;
 
 use super::connection::LaneTraffic;
@@ -24,7 +25,7 @@ pub struct Liveness(Mutex<LaneTraffic>);
 impl Liveness {
     /// Takes the traffic of these lanes as a sign of life.
     pub(super) fn watch_lanes(&self, lanes: LaneTraffic) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = lanes;
+        *self.0.lock() = lanes;
     }
 }
 
@@ -34,7 +35,7 @@ pub async fn watch(shared: Arc<Shared>) {
     let (mut lane_bytes, mut lanes_advanced) = (0, Instant::now());
     for step in 0u32.. {
         tokio::time::sleep(STEP).await;
-        let bytes = shared.liveness.0.lock().unwrap_or_else(PoisonError::into_inner).bytes();
+        let bytes = shared.liveness.0.lock().bytes();
         if std::mem::replace(&mut lane_bytes, bytes) != bytes {
             lanes_advanced = Instant::now();
         }

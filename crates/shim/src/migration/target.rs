@@ -6,7 +6,7 @@
 
 use std::io;
 use std::net::Shutdown;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Context;
@@ -18,6 +18,7 @@ use handoff::{Limits, Target};
 use host::job_log::Log;
 use identity::LinkEnd;
 use netplane::{HomeConnection, NetPlane, NetPreview};
+use parking_lot::Mutex;
 use scopeguard::ScopeGuard;
 
 use super::connection::{Arrival, Peer, batch, extension, lanes};
@@ -659,7 +660,7 @@ impl Driver<'_> {
         let phase = std::mem::replace(&mut self.phase, Phase::Discarded);
         // The thread that watches the limit also writes to the source.
         let (peer, mut heartbeat) = (Mutex::new(&mut self.peer), Heartbeat::new());
-        let source = || peer.lock().unwrap_or_else(PoisonError::into_inner);
+        let source = || peer.lock();
         let step = || phase.step(action, message, &self.shared, &mut || heartbeat.note_progress(&mut source()));
         let is_long = matches!(
             message,

@@ -6,21 +6,22 @@
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use api::exec::{ExecEvent, ExecInput, WINDOW_BYTES};
+use api::{Exit, Output};
 use checkpoint::{Auxiliary, ExitStatus, ExternalTerminal};
 use nix::errno::Errno;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::ends::{Ends, OUTPUTS, PipesImage, ProgramEnds};
-use api::exec::{ExecEvent, ExecInput, WINDOW_BYTES};
-use api::{Exit, Output};
 
 /// How long a command outlives a broken connection. A client tries to resume for a minute.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(90);
@@ -250,7 +251,7 @@ impl Exec {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Every change under the lock is complete before anything in it could panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Changes the state, and wakes the pump, which then notifies the clients.

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use checkpoint::{ExternalTerminal, Sandbox};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::stdio::exec::{Exec, ExecImage, Phase};
 
@@ -106,7 +107,7 @@ impl Execs {
 
     /// Locks the table, and removes the commands that are over.
     fn lock(&self) -> MutexGuard<'_, Vec<Entry>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|(exec, _)| !exec.is_over());
         all
     }

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use api::exec::WindowSize;
 use api::{Stream, User, unix_ms};
@@ -25,6 +25,7 @@ use host::paths::JobPaths;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -434,11 +435,11 @@ impl Stdio {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Every change under the lock is complete before anything in it could panic.
-        self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn added(&self) -> MutexGuard<'_, Added> {
-        self.added.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.added.lock()
     }
 
     fn wake(&self) {

@@ -15,6 +15,8 @@ use crate::inject::{Address, Region};
 use crate::net::ebpf::{Jump, Register, SkbField};
 use crate::net::netlink::{ForwardingFilter, Network, PolicyRoute};
 use crate::process::PidNamespace;
+use crate::process::clone::LaunchOptions;
+use crate::process::identity::Identity;
 use crate::ptrace::Seized;
 
 #[deprecated(note = "renamed to `sys::namespaces::helper_process`")]
@@ -547,5 +549,23 @@ impl crate::inject::SyscallBatch {
     #[deprecated(note = "renamed to `reserve`")]
     pub fn room(&mut self, bytes: usize) -> Address {
         self.reserve(bytes)
+    }
+}
+
+#[doc(hidden)]
+impl crate::process::clone::Launch {
+    #[deprecated(note = "use `spawn`")]
+    pub fn start(self) -> io::Result<Pid> {
+        self.start_as(Identity::default())
+    }
+
+    #[deprecated(note = "use `spawn`")]
+    pub fn start_as(self, identity: Identity) -> io::Result<Pid> {
+        self.spawn(identity, LaunchOptions::default())
+    }
+
+    #[deprecated(note = "use `spawn`")]
+    pub fn start_with(self, identity: Identity, options: LaunchOptions) -> io::Result<Pid> {
+        self.spawn(identity, options)
     }
 }

@@ -5,8 +5,6 @@ use std::ffi::{CStr, CString};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-use bitflags::bitflags;
-use serde::{Deserialize, Serialize};
 
 use crate::errno::{check, owned};
 pub use crate::mountinfo::Attributes;

@@ -123,18 +123,9 @@ pub struct LaunchOptions {
 }
 
 impl Launch {
-    /// Starts the program as root, as a child of the caller. A failed exec is returned as the error of execve(2).
-    pub fn start(self) -> io::Result<Pid> {
-        self.start_as(Identity::default())
-    }
-
-    /// Like [`Launch::start`], with other credentials. The working directory is entered with the caller's privileges.
-    pub fn start_as(self, identity: Identity) -> io::Result<Pid> {
-        self.start_with(identity, LaunchOptions::default())
-    }
-
-    /// Like [`Launch::start_as`], with further settings.
-    pub fn start_with(self, identity: Identity, options: LaunchOptions) -> io::Result<Pid> {
+    /// Starts the program as a child of the caller. A failed exec is returned as the error of execve(2). The working
+    /// directory is entered with the caller's privileges.
+    pub fn spawn(self, identity: Identity, options: LaunchOptions) -> io::Result<Pid> {
         let mut argv = self.argv.iter();
         let program = argv.next().ok_or_else(|| io::Error::from_raw_os_error(libc::EINVAL))?;
         if self.cwd.as_os_str().as_bytes().contains(&0) {

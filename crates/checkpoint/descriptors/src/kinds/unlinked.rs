@@ -10,7 +10,6 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use checkpoint_model::image::descriptors::{Kind, RemovedFile, RemovedImage, RemovedKind};
 use checkpoint_model::obstacles::cause::Cause;

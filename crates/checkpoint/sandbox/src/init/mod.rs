@@ -367,7 +367,7 @@ impl Init<'_> {
         options.file_locks_max = is_auxiliary.then_some(auxiliary::FILE_LOCKS_MAX);
         let placement = spawn.placement.clone();
         let (launch, identity) = spawn.fetch(self.owner.as_fd())?;
-        placement.apply(self.owner.as_fd(), (launch, options), |launch, options| launch.start_with(identity, options))
+        placement.apply(self.owner.as_fd(), (launch, options), |launch, options| launch.spawn(identity, options))
     }
 
     fn notify(&self, notice: Notice) -> Result<(), Failure> {

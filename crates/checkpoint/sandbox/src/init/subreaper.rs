@@ -43,7 +43,7 @@ fn launch(owner: BorrowedFd<'_>, spawn: Spawn, filters: &mut Filters, descriptor
     let (options, placement) = (spawn.options(filters), spawn.placement.clone());
     let (launch, identity) = spawn.fetch(owner)?;
     if descriptors.is_empty() {
-        return placement.apply(owner, (launch, options), |launch, options| launch.start_with(identity, options));
+        return placement.apply(owner, (launch, options), |launch, options| launch.spawn(identity, options));
     }
     let fetched = descriptors.iter().map(|&number| process::pidfd_getfd(owner, number));
     let fetched = fetched.collect::<io::Result<_>>()?;

@@ -1,7 +1,7 @@
 //! The job's `/sys`. A sysfs shows the network interfaces of the namespace in which it was mounted, and programs such as
 //! UCX look for theirs in `/sys/class/net`.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;

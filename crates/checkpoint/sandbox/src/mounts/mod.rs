@@ -25,7 +25,7 @@ pub(crate) const EXT4_OPTIONS: &[u8] = b"discard,noinit_itable";
 /// Inode numbers of a tmpfs up to this one are reserved for init's mount points, whose count may differ between nodes.
 pub const TMPFS_RESERVED_INODES: u64 = 64;
 
-/// A mount that only one job sees: see [`crate::sandbox::Sandbox::create_with_mounts`].
+/// A mount that only one job sees: see [`crate::sandbox::Sandbox::new`].
 ///
 /// The target is an absolute path as the job sees it, and is created if it is missing. A source is a path as the node
 /// sees it, before anything is hidden or covered. Both sides of a migration need the same targets; their sources may

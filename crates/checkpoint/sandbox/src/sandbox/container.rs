@@ -27,13 +27,13 @@ pub struct Container<'a> {
 }
 
 impl Sandbox {
-    /// [`Sandbox::create_with_mounts`] for a container. The mounts' targets are resolved in its image.
+    /// [`Sandbox::new`] for a container. The mounts' targets are resolved in its image.
     ///
     /// Before starting its program, call [`Container::mount_root`] and [`Container::replace_root`]. A `Target`
     /// does that itself, once the writable layer is final.
     ///
     /// # Errors
-    /// As [`Sandbox::create_with_mounts`], or if the layers can't be mounted.
+    /// As [`Sandbox::new`], or if the layers can't be mounted.
     pub fn create_container(spec: SandboxSpec, mounts: &[Mount], layers: Layers) -> Result<Sandbox> {
         let root =
             layers.mount_provisional().map_err(|error| Error::system("mounting the image as an overlay", error))?;
@@ -43,7 +43,7 @@ impl Sandbox {
     /// [`Sandbox::create_container`] for a job that has only added containers. `mounts` may configure `/dev/shm`.
     ///
     /// # Errors
-    /// As [`Sandbox::create_with_mounts`].
+    /// As [`Sandbox::new`].
     pub fn create_hub(spec: SandboxSpec, mounts: &[Mount]) -> Result<Sandbox> {
         let root = ContainerRoot::empty().map_err(|error| Error::system("mounting the job's root", error))?;
         Sandbox::create_on(spec, mounts, (root, None))
@@ -53,7 +53,7 @@ impl Sandbox {
         // Init is to generate no /etc/hosts.
         let spec = SandboxSpec { addresses: Vec::new(), ..spec };
         let chooses_timer_ids = sys::process::can_choose_timer_ids();
-        let sandbox = Sandbox::create_with(spec, mounts, None, Some(root), PidNamespace::of, chooses_timer_ids)?;
+        let sandbox = Sandbox::start(spec, mounts, None, Some(root), PidNamespace::of, chooses_timer_ids)?;
         // Init's /proc is writable and shows init, so no process of the container may ever reach it.
         sandbox
             .in_mounts(|| namespaces::detach(Path::new(PROC)))

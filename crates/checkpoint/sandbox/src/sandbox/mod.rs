@@ -108,39 +108,30 @@ impl Sandbox {
     /// Creates the namespaces and starts init in them.
     ///
     /// The calling program must call [`crate::init::main`] first thing when its first argument is `init`.
-    pub fn create(spec: SandboxSpec) -> Result<Sandbox> {
-        Sandbox::create_with_mounts(spec, &[])
-    }
-
-    /// [`Sandbox::create`] with mounts that only the job has. Their order doesn't matter: outer targets are mounted
+    ///
+    /// Only the job has the `mounts`. Their order doesn't matter: outer targets are mounted
     /// before inner ones.
     ///
     /// Hidden directories stay hidden within a bind. If a tmpfs covers journald's sockets or the files that
     /// `/etc/resolv.conf` and `/dev/log` link to, the node's are bind-mounted into it read-only.
     ///
+    /// With a name `server`, the job gets its own `/etc/resolv.conf`, if the node has that file. The sockets of
+    /// systemd-resolved and nscd are then hidden, so that all lookups go to it.
+    ///
     /// # Errors
     /// [`Error::Init`] names a mount that failed, such as one that would cover `/proc` or `/dev`, or a second one on
     /// the same target.
-    pub fn create_with_mounts(spec: SandboxSpec, mounts: &[Mount]) -> Result<Sandbox> {
-        Sandbox::create_with(spec, mounts, None, None, PidNamespace::of, sys::process::can_choose_timer_ids())
+    pub fn new(spec: SandboxSpec, mounts: &[Mount], server: Option<NameServer>) -> Result<Sandbox> {
+        Sandbox::start(spec, mounts, server, None, PidNamespace::of, sys::process::can_choose_timer_ids())
     }
 
-    /// [`Sandbox::create_with_mounts`] for a job that gets its own `/etc/resolv.conf`, if the node has that file. The
-    /// sockets of systemd-resolved and nscd are hidden, so that all lookups go to `server`.
-    ///
-    /// # Errors
-    /// As [`Sandbox::create_with_mounts`].
-    pub fn create_with_name_server(spec: SandboxSpec, mounts: &[Mount], server: NameServer) -> Result<Sandbox> {
-        Sandbox::create_with(spec, mounts, Some(server), None, PidNamespace::of, sys::process::can_choose_timer_ids())
-    }
-
-    /// [`Sandbox::create`] restricted to the kernel features of Linux 6.7, for testing the fallbacks.
+    /// [`Sandbox::new`] restricted to the kernel features of Linux 6.7, for testing the fallbacks.
     #[doc(hidden)]
     pub fn create_as_on_linux_6_7(spec: SandboxSpec) -> Result<Sandbox> {
-        Sandbox::create_with(spec, &[], None, None, PidNamespace::using_procfs, false)
+        Sandbox::start(spec, &[], None, None, PidNamespace::using_procfs, false)
     }
 
-    fn create_with(
+    fn start(
         spec: SandboxSpec,
         mounts: &[Mount],
         name_server: Option<NameServer>,
@@ -221,7 +212,7 @@ impl Sandbox {
         self.init
     }
 
-    /// Where the mounts of [`Sandbox::create_with_mounts`] are in the job, with symbolic links resolved; outer ones
+    /// Where the mounts of [`Sandbox::new`] are in the job, with symbolic links resolved; outer ones
     /// first.
     pub fn mount_points(&self) -> &[PathBuf] {
         self.inside().initial_mounts.given()

@@ -5,8 +5,6 @@ pub mod libraries;
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
-use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use checkpoint_model::clocks::{ClockOffsets, Clocks};

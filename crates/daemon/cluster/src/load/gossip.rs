@@ -1,5 +1,6 @@
 //! Exchanges load information with other daemons ([`balance::gossip`]).
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -41,9 +42,9 @@ pub fn known(node: &LoadContext) -> Vec<KnownLoad> {
     known
 }
 
-/// Sends one request after each measurement. Never returns.
+/// Sends one request after each measurement.
 #[boxed]
-pub async fn run(node: Arc<LoadContext>) {
+pub async fn run(node: Arc<LoadContext>) -> Infallible {
     let mut samples = node.samples();
     let mut roster = None;
     loop {

@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use balance::gossip::wire::{Report, WireMessage};
 use balance::gossip::{Gossip, Message, NodeId};
+use parking_lot::{Mutex, MutexGuard};
 
 const OWN: NodeId = NodeId(0);
 
@@ -58,7 +58,7 @@ impl GossipState {
 
     pub fn table(&self) -> MutexGuard<'_, Table> {
         // Gossip replaces whatever a panic has left.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 }
 

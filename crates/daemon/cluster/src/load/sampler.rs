@@ -1,6 +1,7 @@
 //! Measures the node and its jobs once per period.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,9 +19,9 @@ use super::kernel_files::Interfaces;
 use super::node_meter::{JobsLoad, NodeMeter};
 use super::processes::Processes;
 
-/// Publishes a [`Sample`] in each period. Never returns.
+/// Publishes a [`Sample`] in each period.
 #[boxed]
-pub async fn run(node: Arc<LoadContext>) {
+pub async fn run(node: Arc<LoadContext>) -> Infallible {
     let mut sampler: Option<Sampler> = None;
     loop {
         let node = Arc::clone(&node);

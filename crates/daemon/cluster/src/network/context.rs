@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use daemon_node::node::{Node, extends_node};
 use daemon_node::topology::{Reach, Topology};
 use ipnet::IpNet;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::gateway::state::Gateways;
-use super::options::NetworkArgs;
+use super::options::NodeOptions;
 use super::path_state::PathState;
 
 /// The node with its network state.
@@ -19,7 +20,7 @@ pub struct NetworkContext {
     pub gateways: Gateways,
     uplinks: Vec<String>,
     reach: Reach,
-    options: NetworkArgs,
+    options: NodeOptions,
     paths: PathState,
     topology_lock: Mutex<()>,
     setup_lock: Mutex<()>,
@@ -37,7 +38,7 @@ struct View {
 }
 
 impl NetworkContext {
-    pub fn new(node: Arc<Node>, uplinks: Vec<String>, reach: Reach, options: NetworkArgs) -> Self {
+    pub fn new(node: Arc<Node>, uplinks: Vec<String>, reach: Reach, options: NodeOptions) -> Self {
         Self {
             node,
             gateways: Gateways::default(),
@@ -51,7 +52,7 @@ impl NetworkContext {
         }
     }
 
-    pub fn options(&self) -> &NetworkArgs {
+    pub fn options(&self) -> &NodeOptions {
         &self.options
     }
 
@@ -67,7 +68,7 @@ impl NetworkContext {
 
     /// Serializes setting up and tearing down the kernel's network configuration for jobs.
     pub(crate) fn lock_setup(&self) -> MutexGuard<'_, ()> {
-        self.setup_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.setup_lock.lock()
     }
 
     pub fn topology(&self) -> Arc<Topology> {
@@ -82,7 +83,7 @@ impl NetworkContext {
     /// Replaces the topology by the result of `find`, and returns whether it has changed.
     pub(crate) fn update_topology(&self, find: impl FnOnce() -> Option<Topology>) -> bool {
         // A result from older facts must not replace a newer one.
-        let _one_at_a_time = self.topology_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.topology_lock.lock();
         let Some(topology) = find() else { return false };
         let mut view = self.view();
         let changed = *view.topology != topology;
@@ -113,6 +114,6 @@ impl NetworkContext {
 
     fn view(&self) -> MutexGuard<'_, View> {
         // Every change is a single call, so a panic can't leave the view inconsistent.
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+        self.view.lock()
     }
 }

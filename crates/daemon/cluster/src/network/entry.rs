@@ -5,6 +5,7 @@
 //! the heartbeats and the latest wins, so the role moves without the cluster store. If two nodes run their hooks at once,
 //! the network decides: the claimant's probes fail, and the other node's succeed.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -33,9 +34,9 @@ const ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between probes while the route changes.
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Finds out whether the network routes to this node, and takes the role over when the entry node fails. Never returns.
+/// Finds out whether the network routes to this node, and takes the role over when the entry node fails.
 #[boxed]
-pub async fn watch(node: Arc<NetworkContext>) {
+pub async fn watch(node: Arc<NetworkContext>) -> Infallible {
     let (mut takeover, mut search) = (Takeover::default(), Search::default());
     loop {
         if node.reach() != Reach::Routed {

@@ -1,6 +1,7 @@
 //! Publishes the jobs' names for DNS: in a file that the shims' resolvers read, and to the network.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,19 +70,22 @@ async fn write_changes(paths: StatePaths, mut changes: watch::Receiver<Hosts>) {
 /// Serves the zone at these addresses. It needs neither the cluster nor its store. An address that can't be bound, for
 /// example because its interface isn't up yet, is tried again. Returns only if there is no address.
 #[boxed]
-pub async fn serve(node: Arc<Node>, addresses: Vec<SocketAddr>) {
+pub async fn serve(node: Arc<Node>, addresses: Vec<SocketAddr>) -> Infallible {
     let zone = Arc::new(ZoneFile::new(node.paths.names()));
-    let servers: JoinSet<()> = addresses.into_iter().map(|address| serve_at(address, Arc::clone(&zone))).collect();
+    let servers: JoinSet<Infallible> =
+        addresses.into_iter().map(|address| serve_at(address, Arc::clone(&zone))).collect();
+    // This returns only if there is no address.
     servers.join_all().await;
+    std::future::pending().await
 }
 
-async fn serve_at(address: SocketAddr, zone: Arc<ZoneFile>) {
+async fn serve_at(address: SocketAddr, zone: Arc<ZoneFile>) -> Infallible {
     let mut has_failed = false;
     loop {
         match Server::bind(address).await {
             Ok(server) => {
                 tracing::info!(%address, "serving the zone {}", dns::DOMAIN);
-                return server.serve(zone).await;
+                server.serve(Arc::clone(&zone)).await;
             }
             Err(error) if !has_failed => tracing::warn!(
                 %address, %error,

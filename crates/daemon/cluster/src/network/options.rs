@@ -11,10 +11,10 @@ use ipnet::IpNet;
 const DNS_PORT: u16 = 53;
 const METRICS_PORT: u16 = 7071;
 
-/// Network options of `migd daemon`, in addition to those of `daemon::Args`.
+/// Further options of `migd daemon`. Callers can construct `daemon::Args`, so that can't get new fields.
 #[derive(Debug, Clone, Default, Args)]
 #[non_exhaustive]
-pub struct NetworkArgs {
+pub struct NodeOptions {
     /// Serve the jobs' names (the zone migd.internal) to the network at this address, over UDP and TCP. Repeatable
     #[arg(long, value_name = "IP[:PORT]", value_parser = |text: &str| parse_address(text, DNS_PORT))]
     pub dns_listen: Vec<SocketAddr>,
@@ -56,7 +56,7 @@ pub struct NetworkArgs {
     pub no_store_backup: bool,
 }
 
-impl NetworkArgs {
+impl NodeOptions {
     /// The definitions of the options.
     pub fn arguments() -> Vec<Arg> {
         Self::augment_args(Command::new("network")).get_arguments().cloned().collect()

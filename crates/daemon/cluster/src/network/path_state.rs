@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use daemon_node::state_dir::write_json;
 use daemon_node::topology::{EntryClaim, LinkProof, NodeLinks};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 /// The file's name in the state directory.
@@ -143,6 +143,6 @@ impl PathState {
 
     fn known(&self) -> MutexGuard<'_, Known> {
         // Probes correct whatever a panic has left.
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 }

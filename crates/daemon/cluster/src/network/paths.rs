@@ -7,6 +7,7 @@
 //! The sender responds after it has sent the probe, so a slow machine delays a probe but doesn't make it fail.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -49,9 +50,9 @@ const NEW_TUNNEL_TIMEOUT: Duration = Duration::from_secs(6);
 const BLOCKED_TUNNEL_TIMEOUT: Duration = Duration::from_millis(1200);
 const TUNNEL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Probes the link from each new node, and the others now and then. Never returns.
+/// Probes the link from each new node, and the others now and then.
 #[boxed]
-pub async fn watch(node: Arc<NetworkContext>) {
+pub async fn watch(node: Arc<NetworkContext>) -> Infallible {
     // When each link is probed next, and the delay before that.
     let mut schedule: HashMap<String, (Instant, Duration)> = HashMap::new();
     let mut tick = TICK;

@@ -22,7 +22,7 @@ fn configure(node: &NetworkContext) {
     // A starting job is registered before it calls this, so it is either seen below or configures the network
     // afterwards.
     let _one_at_a_time = node.lock_setup();
-    let is_over = |phase: &Phase| matches!(phase, Phase::Ended(_) | Phase::Failed(_) | Phase::MovedAway { .. });
+    let is_over = |phase: &Phase| phase.is_over();
     let own = node.jobs.all().into_iter().filter(|job| !is_over(&job.status().phase));
     let mut addresses: Vec<IpAddr> = own.flat_map(|job| job.file.addresses()).collect();
     addresses.extend(node.job_cache.filter_map(|record| Some(Vec::from_iter(record.addresses()))).concat());

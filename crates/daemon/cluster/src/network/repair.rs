@@ -5,6 +5,7 @@
 //! programs, sysctls and routes to other nodes. Each shim repairs its job's routes and announcements, because only it
 //! knows whether the job is migrating.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,9 +35,9 @@ struct Damage {
     to_neighbours: bool,
 }
 
-/// Repairs the network whenever necessary. Never returns.
+/// Repairs the network whenever necessary.
 #[boxed]
-pub async fn watch(node: Arc<NetworkContext>) {
+pub async fn watch(node: Arc<NetworkContext>) -> Infallible {
     let mut notices = notices(&*node.machine);
     loop {
         let damage = match tokio::time::timeout(PERIOD, next(&node, &mut notices)).await {

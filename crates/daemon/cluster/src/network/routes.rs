@@ -4,6 +4,7 @@
 //! better metric than [`node_net::links::REMOTE_METRIC`], so these routes need no coordination with local shims.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,9 +26,9 @@ const RETRY: Duration = Duration::from_millis(500);
 /// Delays before the repeated announcements of an address. A neighbour may miss one.
 const ANNOUNCEMENTS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(30), Duration::from_millis(300)];
 
-/// Watches the job records and updates the routes. Never returns.
+/// Watches the job records and updates the routes.
 #[boxed]
-pub async fn watch(node: Arc<NetworkContext>) {
+pub async fn watch(node: Arc<NetworkContext>) -> Infallible {
     let names = Publisher::start(&node.paths);
     loop {
         if let Ok(cluster) = node.store.cluster()

@@ -1,6 +1,7 @@
 //! Keeps the [topology](daemon_node::topology) up to date: which nodes share a link with this one, which nodes respond, and
 //! which link is the cluster's entry.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -125,18 +126,20 @@ fn describe(network: &NetworkContext, machine: &dyn Machine, member: Member) -> 
     OtherNode { address, links, alive, on_link, path_mtu, proof }
 }
 
-/// Measures the path MTU to each other node periodically; in a large cluster, to a few at a time. Never returns.
+/// Measures the path MTU to each other node periodically; in a large cluster, to a few at a time.
 #[boxed]
-pub async fn measure(node: Arc<NetworkContext>) {
+pub async fn measure(node: Arc<NetworkContext>) -> Infallible {
     let mut ticks = tokio::time::interval(MEASURE);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    for round in 0.. {
+    let mut round = 0;
+    loop {
         ticks.tick().await;
         let mut measured = JoinSet::new();
         for record in due_for_measurement(&node, round) {
             let own = node.peer.ip();
             measured.spawn(async move { (record.name, path_mtu::measure(own, record.peer).await) });
         }
+        round += 1;
         for (name, mtu) in measured.join_all().await {
             match mtu {
                 Ok(mtu) => node.members.set_path_mtu(&name, mtu),

@@ -1,5 +1,6 @@
 //! Renews this node's certificate long before it expires, and obtains the first one while the cluster is being secured.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -37,9 +38,9 @@ fn is_invalid(credentials: &Credentials) -> bool {
     !(credentials.not_before()..credentials.not_after()).contains(&SystemTime::now())
 }
 
-/// Renews the certificate whenever that is due. Never returns.
+/// Renews the certificate whenever that is due.
 #[boxed]
-pub async fn watch(node: Arc<Node>) {
+pub async fn watch(node: Arc<Node>) -> Infallible {
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut next_attempt = Instant::now();

@@ -1,11 +1,12 @@
 //! The placement state that a daemon's tasks share.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use balance::placement::Labels;
 use daemon_node::node::{Node, extends_node};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::ledger::SharedLedger;
 use crate::load::context::LoadContext;
@@ -86,6 +87,6 @@ impl PlacementContext {
 
     pub(super) fn cache(&self) -> MutexGuard<'_, Cache> {
         // A cache is usable after a panic.
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 }

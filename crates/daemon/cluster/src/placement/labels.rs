@@ -1,5 +1,6 @@
 //! The nodes' labels: one record per node in the store, and a cache of them that a watch keeps current.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,9 +27,9 @@ struct Record {
     labels: Labels,
 }
 
-/// Keeps the cache current. Never returns.
+/// Keeps the cache current.
 #[boxed]
-pub async fn watch(node: Arc<PlacementContext>) {
+pub async fn watch(node: Arc<PlacementContext>) -> Infallible {
     loop {
         if let Err(error) = watch_once(&node).await {
             tracing::debug!(%error, "can't watch the labels of the nodes");

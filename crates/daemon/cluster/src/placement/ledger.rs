@@ -1,9 +1,10 @@
 //! The jobs that are on their way to this node, or so new that its measured load doesn't include them.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use daemon_node::peer::protocol::placement::Applicant;
+use parking_lot::{Mutex, MutexGuard};
 
 /// How long a reservation lasts if the node that made it fails to release it.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -81,7 +82,7 @@ impl SharedLedger {
     /// Locks the ledger, and removes the entries that have expired.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Ledger> {
         // The entries are valid between any two changes.
-        let mut ledger = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ledger = self.0.lock();
         ledger.entries.retain(|entry| match entry.stage {
             Stage::Reserved(since) => since.elapsed() < RESERVATION_TIMEOUT,
             Stage::Claimed => true,

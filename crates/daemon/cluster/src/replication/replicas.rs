@@ -10,6 +10,7 @@
 //! ([`daemon_node::store::client`]).
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -65,7 +66,7 @@ impl Joining {
 /// Restarts this node's etcd member whenever it exits. Never returns. This must start before the node joins its
 /// cluster, because joining needs a quorum.
 #[boxed]
-pub async fn supervise(node: Arc<Node>) {
+pub async fn supervise(node: Arc<Node>) -> Infallible {
     let member = node.store.etcd_member();
     member.remove_leftover_copy();
     loop {
@@ -77,9 +78,9 @@ pub async fn supervise(node: Arc<Node>) {
     }
 }
 
-/// Maintains the configured number of replicas. Never returns.
+/// Maintains the configured number of replicas.
 #[boxed]
-pub async fn reconcile(node: Arc<Node>) {
+pub async fn reconcile(node: Arc<Node>) -> Infallible {
     let wanted = node.store.wanted_replicas();
     let (mut joining, mut last_shortage) = (Joining::default(), None);
     loop {

@@ -175,9 +175,13 @@ impl Inbox {
                 let ticket = self.machine.handle_request(request, self.now_ms());
                 self.waiting.insert(ticket, (client, reserves));
             }
-            Input::Event(event, _handled) => {
+            Input::Event(event, run, handled) => {
                 self.machine.handle_event(event, self.now_ms());
+                if let Some((run, detail)) = run.map(|run| *run) {
+                    run.derive(self.machine.progress(), detail);
+                }
                 self.publish();
+                let _ = handled.send(());
             }
         }
     }

@@ -10,6 +10,7 @@
 
 mod choice;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -33,9 +34,9 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 /// The least interval between comparisons of a job's binds with their copies, each of which walks both trees.
 const BINDS_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Starts the jobs' tasks. Never returns.
+/// Starts the jobs' tasks.
 #[boxed]
-pub async fn run(node: Arc<JobContext>) {
+pub async fn run(node: Arc<JobContext>) -> Infallible {
     loop {
         for job in node.jobs.all().into_iter().filter(|job| job.status().phase == Phase::Running) {
             if let Some(setting) = setting_of(&job).filter(|_| job.standby().is_none()) {

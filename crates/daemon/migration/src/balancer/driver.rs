@@ -1,6 +1,7 @@
 //! Feeds the balancer with each measurement, and begins the migrations that it decides on.
 
 use std::cell::OnceCell;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,9 +13,9 @@ use daemon_cluster::load::context::Sample;
 use daemon_cluster::load::gossip::{self, KnownLoad};
 use daemon_cluster::placement::eligibility::Eligibility;
 use daemon_node::node::registry::Phase;
+use daemon_node::obstacles;
 use daemon_node::peer::protocol::placement::Refusal;
-use daemon_node::task::boxed;
-use daemon_node::{obstacles, task};
+use daemon_node::task::{self, boxed};
 
 use super::context::BalancerContext;
 use super::state::Shared;
@@ -26,12 +27,13 @@ const MAX_DOWNTIME: Duration = Duration::from_secs(1);
 /// In a dry run nothing moves, so the same decisions would be made in every period. They are recorded this seldom.
 const DRY_RUN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs the balancer. Never returns.
+/// Runs the balancer.
 #[boxed]
-pub async fn run(node: Arc<BalancerContext>) {
+pub async fn run(node: Arc<BalancerContext>) -> Infallible {
     let mut samples = node.load.samples();
     let mut next_dry_run = Duration::ZERO;
-    while samples.changed().await.is_ok() {
+    loop {
+        samples.changed().await.expect("`node` has the sender");
         let Some(sample) = samples.borrow_and_update().clone() else { continue };
         let mut shared = node.balancer.lock();
         observe(&node, &mut shared, &sample);

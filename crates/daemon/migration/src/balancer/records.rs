@@ -1,5 +1,6 @@
 //! The store's records of the balancing setting and of lent nodes. Any node may write them, at an operator's request.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,9 +59,9 @@ pub(crate) async fn setting(store: &dyn ClusterStore) -> Result<BalanceSetting, 
     Ok(store.get(SETTING_KEY).await?.and_then(|found| parse(SETTING_KEY, &found.value)).unwrap_or_default())
 }
 
-/// Follows the records. While the store is unreachable, the last setting applies. Never returns.
+/// Follows the records. While the store is unreachable, the last setting applies.
 #[boxed]
-pub async fn watch(node: Arc<BalancerContext>) {
+pub async fn watch(node: Arc<BalancerContext>) -> Infallible {
     loop {
         if let Err(error) = watch_once(&node).await {
             tracing::debug!(%error, "can't watch the balancing setting");

@@ -1,11 +1,11 @@
 //! The state of this node's balancer. None of it outlasts the daemon.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::{BalanceDecision, BalanceSetting, DecisionState};
 use balance::balancer::{Balancer, Loan};
+use parking_lot::{Mutex, MutexGuard};
 
 /// The number of decisions that are kept for `migd balance status`.
 const DECISIONS_MAX: usize = 20;
@@ -61,7 +61,7 @@ impl BalancerState {
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Shared> {
         // The next observation replaces whatever a panic has left.
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 }
 

@@ -128,7 +128,9 @@ pub async fn depart(
         };
         ApiError::new(ErrorKind::Conflict, message).hint("wait for that migration to finish")
     };
-    let departure = local.depart(&to.address().name).map_err(|to| moving(&to))?;
+    if let Some(to) = local.destination().filter(|_| local.is_departing()) {
+        return Err(moving(&to));
+    }
     // The job may have just arrived, or its last migration may have just failed, and the shim's event may still be in
     // flight.
     let runs = |phase: &Phase| {
@@ -148,6 +150,7 @@ pub async fn depart(
         let name = &local.file.spec.name;
         return Err(ApiError::new(ErrorKind::Conflict, message).hint(format!("migd stop {name} && migd start {name}")));
     }
+    let departure = local.depart(reservation, &to.address().name);
     let (events, receiver) = mpsc::unbounded_channel();
     let (node, local) = (Arc::clone(node), Arc::clone(local));
     task::spawn(async move {
@@ -183,7 +186,7 @@ pub async fn depart(
                 last_event(outcome)
             }
         };
-        drop((reservation, departure));
+        drop(departure);
         // The client may have disconnected.
         let _ = events.send(end);
     });

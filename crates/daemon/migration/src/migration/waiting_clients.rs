@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 use std::net::TcpStream;
-use std::sync::{Mutex, PoisonError};
 
 use api::ApiError;
 use daemon_node::ids;
 use identity::LinkKey;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 /// A connection to a job's shim, with the key if it is encrypted.
@@ -26,7 +26,7 @@ impl WaitingClients {
         ids::random(&mut ticket).map_err(|error| ApiError::internal(format!("no entropy: {error}")))?;
         let ticket = u64::from_ne_bytes(ticket);
         let (sender, receiver) = oneshot::channel();
-        let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.0.lock();
         waiting.retain(|_, sender| !sender.is_closed());
         waiting.insert(ticket, sender);
         Ok((ticket, receiver))
@@ -34,6 +34,6 @@ impl WaitingClients {
 
     /// The client with this ticket, if it still waits.
     pub(crate) fn take(&self, ticket: u64) -> Option<oneshot::Sender<ClientLink>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&ticket)
+        self.0.lock().remove(&ticket)
     }
 }

@@ -5,10 +5,10 @@
 
 use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use api::{HistoryQuery, Initiator, MigrationRecord, RecordedOutcome};
 use daemon_node::truncate::shorten;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::journal::{self, Journal};
 
@@ -76,7 +76,7 @@ impl History {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<MigrationRecord>> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+        self.records.lock()
     }
 }
 

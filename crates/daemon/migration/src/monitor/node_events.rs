@@ -1,6 +1,7 @@
 //! Derives from this node's view of the cluster when nodes join, leave, go down and come up.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,9 +22,9 @@ enum State {
     Down,
 }
 
-/// Reports the changes. Never returns.
+/// Reports the changes.
 #[boxed]
-pub async fn watch(node: Arc<Node>) {
+pub async fn watch(node: Arc<Node>) -> Infallible {
     let look = || {
         let others = node.members.all().into_iter().filter(|member| member.record.name != node.name);
         others.map(|member| (member.is_alive(), member.record.name)).map(|(is_up, name)| (name, is_up)).collect()

@@ -4,7 +4,6 @@
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{fs, io};
 
 use api::NodeAddress;
@@ -15,6 +14,7 @@ use node_net::links::{belongs_to_job, is_job_device};
 use node_net::node_settings::{self, Change, Firewall};
 use node_net::shadowing;
 use node_net::tunnel::{self, Tunnel};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use sys::net::netlink::{Chain, ForwardingFilter, Link, Netfilter, Netlink, PolicyRoute, TcHook};
 use sys::net::receive_offload;
@@ -154,8 +154,8 @@ impl NodeNetwork {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // The state only records what was done, so after a panic a step is at worst repeated.
-        let wait = || self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        self.state.try_lock().ok().unwrap_or_else(|| crate::task::block(wait))
+        let wait = || self.state.lock();
+        self.state.try_lock().unwrap_or_else(|| crate::task::block(wait))
     }
 
     /// Whether the node's firewall sees jobs' packets.

@@ -6,11 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::{Finding, NodeAddress};
 use node_net::tunnel::{DEVICE, mac_address};
+use parking_lot::{Mutex, MutexGuard};
 use sys::net::netlink::{Link, Netlink};
 use sys::net::packet::FrameSocket;
 
@@ -101,7 +102,7 @@ impl ProbeState {
 
 fn lock(state: &Mutex<ProbeState>) -> MutexGuard<'_, ProbeState> {
     // The state is only counters, which are usable after a panic.
-    state.lock().unwrap_or_else(PoisonError::into_inner)
+    state.lock()
 }
 
 impl TunnelCheck {

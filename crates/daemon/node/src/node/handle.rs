@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use api::{ApiError, ErrorKind};
-use lifecycle::{Durability, Machine, Operation, Refusal, State};
+use lifecycle::{Durability, Machine, Operation, Progress, Refusal, State};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::description::{Description, Edit};
+use super::phase::{Detail, PhaseCell};
 use crate::task::boxed;
 
 pub type Request = lifecycle::Request<Description>;
@@ -17,14 +18,15 @@ pub type Reply = Result<Option<Reservation>, Refusal<ApiError>>;
 #[derive(Debug)]
 pub enum Input {
     Request(Request, oneshot::Sender<Reply>),
-    /// The sender is dropped once the status reflects the event.
-    Event(Event, oneshot::Sender<()>),
+    /// The sender is notified once the status, and the phase of the event's run, reflect the event.
+    Event(Event, Option<Box<(PhaseCell, Detail)>>, oneshot::Sender<()>),
 }
 
 /// The state of a job's machine. See the methods of [`Machine`].
 #[derive(Debug, Clone)]
 pub struct Status {
     pub state: State,
+    pub progress: Progress,
     pub description: Description,
     pub operation: Option<Operation>,
     pub restart_at_ms: Option<u64>,
@@ -38,6 +40,7 @@ impl Status {
     pub fn of(machine: &Machine<Description>) -> Status {
         Status {
             state: *machine.state(),
+            progress: machine.progress(),
             description: machine.definition().clone(),
             operation: machine.operation(),
             restart_at_ms: machine.restart_at_ms(),
@@ -101,15 +104,24 @@ impl JobHandle {
     /// Reports an event.
     pub fn notify(&self, event: Event) {
         // A job that has left needs no events.
-        let _ = self.inputs.send(Input::Event(event, oneshot::channel().0));
+        let _ = self.inputs.send(Input::Event(event, None, oneshot::channel().0));
     }
 
     /// Reports an event, and waits until the status reflects it.
     #[boxed]
     pub async fn report(&self, event: Event) {
         let (sender, handled) = oneshot::channel();
-        drop(self.inputs.send(Input::Event(event, sender)));
+        drop(self.inputs.send(Input::Event(event, None, sender)));
         let _ = handled.await;
+    }
+
+    /// The driver derives the run's phase before it replies to the requests that have waited for the event.
+    pub(super) async fn report_for_run(&self, event: Event, run: &PhaseCell, detail: Detail) {
+        let (sender, handled) = oneshot::channel();
+        drop(self.inputs.send(Input::Event(event, Some(Box::new((run.clone(), detail.clone()))), sender)));
+        if handled.await.is_err() {
+            run.derive(Progress::Left, detail);
+        }
     }
 
     /// Queues a request at once, and returns its reply. The job is to be `done`, such as "stopped".

@@ -1,13 +1,14 @@
 //! This daemon's view of the cluster's nodes: their cached store records, and the results of heartbeats.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::{ApiError, ErrorKind};
 use cluster_addr::records::IN_FILE;
 use cluster_addr::{MarkedNode, NodeRecord};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::peer::Peers;
 use crate::store::handle::Store;
@@ -328,6 +329,6 @@ impl Members {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Member>> {
         // The map is a cache that the next heartbeat refreshes, so it is usable after a panic.
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.nodes.lock()
     }
 }

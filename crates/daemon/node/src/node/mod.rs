@@ -22,6 +22,7 @@ pub mod handle;
 pub mod locate;
 pub mod members;
 mod pause;
+pub mod phase;
 pub mod ping;
 pub mod registry;
 pub mod shim_client;

@@ -1,10 +1,8 @@
 //! The jobs of this node: for each its driver, and a [`LocalJob`] for its latest run.
-//!
-//! A run's phase is an observation of its shim. The job's state belongs to its driver.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api::{
@@ -12,56 +10,17 @@ use api::{
 };
 use host::paths::{JobPaths, StatePaths};
 use lifecycle::Operation;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 
-use super::handle::{Event, JobHandle};
+use super::handle::{Event, JobHandle, Reservation};
+use super::phase::{Detail, PhaseCell};
 use crate::task::boxed;
+
+pub use super::phase::{JobStatus, Phase};
 
 /// How many drivers may use the store at once for work that no client waits for, as after a restore.
 const BACKGROUND_TURNS: usize = 8;
-
-/// The phase of a run, as seen from this node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Phase {
-    /// The shim was started and has not reported anything yet.
-    Starting,
-    /// The job is migrating to this node.
-    Receiving,
-    /// The job runs.
-    Running,
-    /// The job is migrating to another node.
-    Moving {
-        /// The target node.
-        to: String,
-    },
-    /// The job's processes run on another node, and this node is the home node that keeps its sockets.
-    Home {
-        /// The node that runs the processes.
-        to: String,
-    },
-    /// The shim died; the daemon is finding out what happened to the job.
-    Unclear,
-    /// This node won ownership of a migrating job but could not start it. The source may take it back.
-    Unstarted,
-    /// The job exited. Its log is kept until the job is removed. If it starts again, another [`LocalJob`] replaces this.
-    Ended(ExitFile),
-    /// The job could not be started or received. This phase is final, and the job's directory is deleted.
-    Failed(ApiError),
-    /// The job belongs to another node. This phase is final, and the job's directory is deleted.
-    MovedAway {
-        /// The new owner.
-        to: String,
-    },
-}
-
-/// Phase and epoch, which change together.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct JobStatus {
-    /// The job's phase.
-    pub phase: Phase,
-    /// The epoch under which this node owns or owned the job.
-    pub epoch: u64,
-}
 
 /// What has happened to a job's latest migration from this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -91,8 +50,8 @@ pub struct LocalJob {
     pub is_failover_blocked: AtomicBool,
     /// The state of the job's standby copy, while a task keeps one.
     standby: Mutex<Option<api::StandbyStatus>>,
-    status: watch::Sender<JobStatus>,
-    /// The target of the migration in progress. A shim performs only one migration at a time.
+    status: PhaseCell,
+    /// The target of the migration in progress.
     migration_target: Mutex<Option<String>>,
     departure_state: watch::Sender<DepartureState>,
     /// The outcome of the migration that began at this epoch, if it was decided while the store was unreachable.
@@ -104,13 +63,16 @@ pub struct LocalJob {
     snapshot: Mutex<Option<StorageSnapshot>>,
 }
 
-/// Reserves a job for one migration. Other migrations are refused until this is dropped.
+/// The machine's reservation for a migration, with that migration's target.
 #[derive(Debug)]
-pub struct Departure(Arc<LocalJob>);
+pub struct Departure {
+    job: Arc<LocalJob>,
+    _reservation: Option<Reservation>,
+}
 
 impl Drop for Departure {
     fn drop(&mut self) {
-        *self.0.migration_target() = None;
+        *self.job.migration_target() = None;
     }
 }
 
@@ -122,7 +84,7 @@ impl LocalJob {
     pub fn new(handle: JobHandle, paths: &StatePaths) -> Result<Arc<Self>, ApiError> {
         let file = handle.description().file.ok_or_else(|| ApiError::internal("the job has no addresses yet"))?;
         Ok(Arc::new(Self {
-            status: watch::Sender::new(JobStatus { phase: Phase::Starting, epoch: file.epoch }),
+            status: PhaseCell::new(file.epoch),
             paths: paths.job(&file.spec.id),
             file,
             handle,
@@ -175,32 +137,23 @@ impl LocalJob {
 
     /// The state of the job's files when it was last paused for a checkpoint.
     pub fn snapshot(&self) -> MutexGuard<'_, Option<StorageSnapshot>> {
-        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
+        self.snapshot.lock()
     }
 
     /// The state of the job's standby copy, while a task keeps one.
     pub fn standby(&self) -> MutexGuard<'_, Option<api::StandbyStatus>> {
-        self.standby.lock().unwrap_or_else(PoisonError::into_inner)
+        self.standby.lock()
     }
 
     fn migration_target(&self) -> MutexGuard<'_, Option<String>> {
-        self.migration_target.lock().unwrap_or_else(PoisonError::into_inner)
+        self.migration_target.lock()
     }
 
-    /// Reserves the job for a migration to node `to`.
-    ///
-    /// # Errors
-    /// The target of the migration that is already in progress.
-    pub fn depart(self: &Arc<Self>, to: &str) -> Result<Departure, String> {
-        let mut migration_target = self.migration_target();
-        match &*migration_target {
-            Some(node) => Err(node.clone()),
-            None => {
-                *migration_target = Some(to.to_owned());
-                self.departure_state.send_replace(DepartureState::default());
-                Ok(Departure(Arc::clone(self)))
-            }
-        }
+    /// Records the target of the migration that has this reservation. Without one, it only checks a run that has ended.
+    pub fn depart(self: &Arc<Self>, reservation: Option<Reservation>, to: &str) -> Departure {
+        self.departure_state.send_replace(DepartureState::default());
+        *self.migration_target() = Some(to.to_owned());
+        Departure { job: Arc::clone(self), _reservation: reservation }
     }
 
     /// The state of the latest migration that this daemon process began.
@@ -222,23 +175,23 @@ impl LocalJob {
 
     /// Records the outcome of the migration that began at this epoch, when the store is unreachable.
     pub fn decide(&self, epoch: u64, decision: TransferReply) {
-        *self.decision.lock().unwrap_or_else(PoisonError::into_inner) = Some((epoch, decision));
+        *self.decision.lock() = Some((epoch, decision));
     }
 
     /// The outcome that [`LocalJob::decide`] recorded for the migration that began at this epoch.
     pub fn decision(&self, epoch: u64) -> Option<TransferReply> {
-        let decision = self.decision.lock().unwrap_or_else(PoisonError::into_inner);
+        let decision = self.decision.lock();
         decision.as_ref().filter(|(decided, _)| *decided == epoch).map(|(_, decision)| decision.clone())
     }
 
     /// The node that may declare this run lost.
     pub fn witness(&self) -> Option<String> {
-        self.witness.lock().unwrap_or_else(PoisonError::into_inner).clone().filter(|_| self.ended().is_none())
+        self.witness.lock().clone().filter(|_| self.ended().is_none())
     }
 
     /// Returns the former witness.
     pub fn set_witness(&self, witness: Option<String>) -> Option<String> {
-        std::mem::replace(&mut self.witness.lock().unwrap_or_else(PoisonError::into_inner), witness)
+        std::mem::replace(&mut self.witness.lock(), witness)
     }
 
     /// Records that the job's addresses were reassigned. Returns `false` if that was already known.
@@ -285,12 +238,16 @@ impl LocalJob {
         self.status.borrow().clone()
     }
 
-    /// Sets the phase, and the epoch if there is a new one.
-    pub fn set(&self, phase: Phase, epoch: Option<u64>) {
-        self.status.send_modify(|status| {
-            status.phase = phase;
-            status.epoch = epoch.unwrap_or(status.epoch);
-        });
+    /// Reports an event of this run to the job's machine, and waits until the phase reflects it.
+    #[boxed]
+    pub async fn report(&self, event: Event, detail: Detail) {
+        self.handle.report_for_run(event, &self.status, detail).await;
+    }
+
+    /// Adds a detail to what the machine knows of this run.
+    pub fn explain(&self, detail: Detail) {
+        let progress = self.handle.status().progress;
+        self.status.derive(progress, detail);
     }
 
     /// When the job is to be restarted, if this run has exited and the job keeps its name for that.
@@ -358,8 +315,7 @@ impl Default for Registry {
 
 impl Registry {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Entry>> {
-        // Every change of the map is a single call, so the map is consistent whatever panicked.
-        self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.jobs.lock()
     }
 
     /// The latest run of the job with this full ID.
@@ -385,7 +341,7 @@ impl Registry {
     }
 
     fn strays(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.strays.lock().unwrap_or_else(PoisonError::into_inner)
+        self.strays.lock()
     }
 
     /// Records a running job whose files are missing or unreadable.

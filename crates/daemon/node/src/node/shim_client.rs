@@ -3,7 +3,6 @@
 //! All fail with [`ErrorKind::Unavailable`] if the shim doesn't respond, or with the error in its response.
 
 use std::io;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use api::added_containers::{ContainerAction, ContainerRequest};
@@ -162,7 +161,7 @@ impl ShimClient<'_> {
     /// `None` if the shim doesn't respond.
     #[boxed]
     pub async fn features(&self) -> Option<Features> {
-        let reported = self.0.report.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let reported = self.0.report.lock().clone();
         let report = match reported {
             Some(report) => report,
             None => self.report().await.ok()?,

@@ -5,7 +5,6 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use api::{
@@ -119,14 +118,14 @@ impl LocalJob {
     /// The problems of the job's storage, until it exits.
     pub fn storage_health(&self) -> StorageHealth {
         match self.ended() {
-            None => self.storage_health.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            None => self.storage_health.lock().clone(),
             Some(_) => StorageHealth::default(),
         }
     }
 
     /// The shim's latest report, unless it has fields that change without notice.
     fn known_report(&self, epoch: u64) -> Option<ShimReport> {
-        let report = self.report.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let report = self.report.lock().clone()?;
         let is_steady =
             report.status.state == ShimState::Running && report.status.home.is_none() && report.pages_at.is_none();
         (is_steady && report.status.epoch == epoch && !self.is_busy()).then_some(report)
@@ -160,7 +159,7 @@ pub async fn follow_reports(job: &LocalJob, events: &Events, is_launched: bool) 
 
 /// Receives reports until the job's phase changes. Returns whether there were any.
 async fn receive_reports(job: &LocalJob, on_report: &mut impl FnMut(&ShimReport)) -> io::Result<bool> {
-    let set = |report| std::mem::replace(&mut *job.report.lock().unwrap_or_else(PoisonError::into_inner), report);
+    let set = |report| std::mem::replace(&mut *job.report.lock(), report);
     let mut connection = Connection::connect(&job.paths.socket()).await?;
     connection.send(&ShimRequest::WatchStatus).await?;
     while let Ok(Some(report)) = connection.receive::<ShimReport>().await {

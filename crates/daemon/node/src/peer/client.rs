@@ -4,11 +4,12 @@ use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use api::{ApiError, ErrorKind, Reply, frame};
 use identity::credentials::describe_handshake_error;
+use parking_lot::Mutex;
 use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
 use sys::socket;
@@ -112,7 +113,7 @@ pub struct Spare<'a>(&'a Peers, task::Id);
 
 impl Drop for Spare<'_> {
     fn drop(&mut self) {
-        let mut spare = self.0.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spare = self.0.spare.lock();
         spare.retain(|(_, connecting)| connecting.id() != self.1);
     }
 }
@@ -132,7 +133,7 @@ impl Peers {
 
     /// Sets the node name to expect at each address. At other addresses, any node of the cluster is accepted.
     pub(crate) fn set_names(&self, names: HashMap<SocketAddr, String>) {
-        *self.names.lock().unwrap_or_else(PoisonError::into_inner) = names;
+        *self.names.lock() = names;
     }
 
     /// Sets the cluster ID to send in hellos. Later calls have no effect.
@@ -163,12 +164,12 @@ impl Peers {
         let peers = Arc::clone(self);
         let connecting = tokio::spawn(async move { peers.greet(peer, Vec::new()).await.ok() });
         let spare = Spare(self, connecting.id());
-        self.spare.lock().unwrap_or_else(PoisonError::into_inner).push((peer, connecting));
+        self.spare.lock().push((peer, connecting));
         spare
     }
 
     fn take_spare(&self, peer: SocketAddr) -> Option<JoinHandle<Option<PeerConnection>>> {
-        let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spare = self.spare.lock();
         let position = spare.iter().position(|(address, _)| *address == peer)?;
         Some(spare.remove(position).1)
     }
@@ -218,7 +219,7 @@ impl Peers {
     /// Opens the connection, encrypted if this node has a certificate.
     async fn open(&self, peer: SocketAddr) -> io::Result<PeerStream> {
         let Some(credentials) = self.trust.credentials() else { return connect(peer).await.map(PeerStream::Plain) };
-        let expected = self.names.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).cloned();
+        let expected = self.names.lock().get(&peer).cloned();
         let connector = TlsConnector::from(credentials.client_config(expected.as_deref()));
         match connector.connect(ServerName::from(peer.ip()), connect(peer).await?).await {
             Ok(stream) => Ok(PeerStream::Client(Box::new(stream))),
@@ -360,14 +361,14 @@ impl Peers {
 
     /// Closes the pooled connections that have not been used for this long.
     pub fn close_idle(&self, limit: Duration) {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, kept| {
+        self.idle.lock().retain(|_, kept| {
             kept.retain(|(_, used)| used.elapsed() < limit);
             !kept.is_empty()
         });
     }
 
     fn take_idle(&self, peer: SocketAddr) -> Option<PeerConnection> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         let kept = idle.get_mut(&peer)?;
         std::iter::from_fn(|| kept.pop())
             .map(|(connection, _)| connection)
@@ -390,7 +391,7 @@ impl Peers {
         if connection.welcome.cluster.is_none() {
             return;
         }
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         let kept = idle.entry(connection.peer).or_default();
         if kept.len() < IDLE_MAX {
             kept.push((connection, Instant::now()));

@@ -14,11 +14,12 @@
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use anyhow::Context;
 use identity::credentials::write_private;
 use identity::{Credentials, CredentialsError, Expelled, Fingerprint, Subject};
+use parking_lot::RwLock;
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
@@ -90,12 +91,12 @@ impl Trust {
 
     /// The node's credentials, if it has any.
     pub fn credentials(&self) -> Option<Arc<Credentials>> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner).credentials.clone()
+        self.state.read().credentials.clone()
     }
 
     /// Which connections are accepted.
     pub fn tls_mode(&self) -> TlsMode {
-        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state.read();
         match (&state.credentials, state.allow_unencrypted) {
             (None, _) => TlsMode::Open,
             (Some(_), true) => TlsMode::Both,
@@ -115,7 +116,7 @@ impl Trust {
     pub fn expel(&self, keys: HashSet<Fingerprint>) -> Result<(), CredentialsError> {
         let text = host::json::to_vec(&keys).expect("fingerprints are text");
         // The expel command and the store watch may write the file concurrently.
-        let _alone = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.state.write();
         self.expelled.replace(keys);
         write_private(&self.dir, EXPELLED, &text)
     }
@@ -126,7 +127,7 @@ impl Trust {
     /// # Errors
     /// If the list can't be saved. It then applies only until the daemon restarts.
     pub fn add_keys(&self, fresh: &BTreeMap<String, String>) -> Result<(), CredentialsError> {
-        let mut names = self.names.write().unwrap_or_else(PoisonError::into_inner);
+        let mut names = self.names.write();
         let mut all = names.clone().unwrap_or_default();
         all.extend(fresh.iter().map(|(name, key)| (name.clone(), key.clone())));
         all.retain(|_, key| key.parse().is_ok_and(|key| !self.expelled.contains(&key)));
@@ -140,7 +141,7 @@ impl Trust {
 
     /// Whether the certificate's key is registered under its node's name; `None` if the store was never read.
     pub fn knows(&self, subject: &Subject) -> Option<bool> {
-        let names = self.names.read().unwrap_or_else(PoisonError::into_inner);
+        let names = self.names.read();
         Some(names.as_ref()?.get(&subject.node) == Some(&subject.key.to_string()))
     }
 
@@ -164,7 +165,7 @@ impl Trust {
         if !allow_unencrypted {
             self.remove_mark()?;
         }
-        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.write();
         *state = State { credentials: Some(Arc::new(credentials)), allow_unencrypted };
         Ok(())
     }
@@ -175,7 +176,7 @@ impl Trust {
     /// If that can't be stored; nothing changes then.
     pub fn close(&self) -> Result<(), CredentialsError> {
         self.remove_mark()?;
-        self.state.write().unwrap_or_else(PoisonError::into_inner).allow_unencrypted = false;
+        self.state.write().allow_unencrypted = false;
         self.closed.notify_waiters();
         Ok(())
     }

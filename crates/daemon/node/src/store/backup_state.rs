@@ -1,7 +1,8 @@
 //! This node's knowledge of the automatic backup of the embedded store, which it needs while the store is down.
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// The latest report about the backup.
 #[derive(Debug, Clone)]
@@ -50,10 +51,10 @@ pub(crate) struct LastBackupState(Mutex<Option<BackupState>>);
 
 impl LastBackupState {
     pub(crate) fn get(&self) -> Option<BackupState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     pub(crate) fn set(&self, state: BackupState) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(state);
+        *self.0.lock() = Some(state);
     }
 }

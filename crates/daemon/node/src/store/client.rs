@@ -5,8 +5,8 @@
 //! their requests to them, so that their writes are authorized ([`access`]).
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use cluster_addr::store::etcd::EtcdLocation;
@@ -15,6 +15,7 @@ use cluster_addr::store::{
 };
 use cluster_addr::{Embedded, Etcd};
 use identity::Subject;
+use parking_lot::RwLock;
 use tokio::sync::{mpsc, watch};
 
 use super::etcd_member::EtcdMember;
@@ -54,17 +55,17 @@ pub struct Location {
 impl Location {
     /// The backend, once it is known.
     pub(crate) fn get(&self) -> Option<Backend> {
-        self.place.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.place.read().clone()
     }
 
     /// Sets the backend without signalling a change, as when this node joins.
     pub fn set(&self, place: Backend) {
-        *self.place.write().unwrap_or_else(PoisonError::into_inner) = Some(place);
+        *self.place.write() = Some(place);
     }
 
     /// As [`Location::set`], unless this node has taken over the store meanwhile.
     pub fn set_unless_local(&self, place: Backend) {
-        let mut current = self.place.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.place.write();
         if !matches!(*current, Some(Backend::Local(_))) {
             *current = Some(place);
         }

@@ -2,12 +2,13 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use api::{ApiError, ErrorKind, StoreHealth};
 use cluster_addr::store::ClusterStore;
 use cluster_addr::store::etcd::EtcdLocation;
 use cluster_addr::{Cluster, ClusterError, Etcd, StoreError};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::backup_state::{BackupState, LastBackupState};
 use super::client::{Backend, Location, StoreClient};
@@ -255,7 +256,7 @@ impl Store {
     }
 
     fn failure(&self) -> MutexGuard<'_, Option<String>> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner)
+        self.failure.lock()
     }
 
     fn outage_hint(&self) -> String {

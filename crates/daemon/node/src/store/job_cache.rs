@@ -2,9 +2,9 @@
 //! from it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use cluster_addr::JobRecord;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The job records that this daemon last read from the store, by job ID.
 #[derive(Debug, Default)]
@@ -45,6 +45,6 @@ impl JobCache {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, JobRecord>> {
         // Every change is a single call, so a panic can't leave the map inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

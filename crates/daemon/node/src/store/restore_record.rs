@@ -1,10 +1,10 @@
 //! The record of the store's latest restore from a backup.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use api::{BackupRecord, unix_ms};
 use cluster_addr::records::{decode, encode};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::keys::RESTORED;
@@ -28,13 +28,13 @@ pub struct LastRestore(Mutex<(Option<RestoreRecord>, Option<Instant>)>);
 
 impl LastRestore {
     pub fn get(&self) -> Option<RestoreRecord> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
+        self.0.lock().0.clone()
     }
 
     /// Sets the restore. `heard` is when this node learned of it, or `None` if there is no need to wait for other
     /// nodes.
     pub fn set(&self, restore: Option<RestoreRecord>, heard: Option<Instant>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (restore, heard);
+        *self.0.lock() = (restore, heard);
     }
 
     /// The time of the restore; 0 if there was none.
@@ -45,7 +45,7 @@ impl LastRestore {
     /// Waits until the nodes have had time to re-register their jobs.
     #[boxed]
     pub async fn settle(&self) {
-        let heard = self.0.lock().unwrap_or_else(PoisonError::into_inner).1;
+        let heard = self.0.lock().1;
         if let Some(heard) = heard {
             tokio::time::sleep_until(heard + SETTLE_TIME).await;
         }

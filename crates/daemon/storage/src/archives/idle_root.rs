@@ -22,7 +22,7 @@ use super::session::Session;
 use crate::bind_files::loan;
 use crate::containers::distribution;
 use crate::mounts::{of_alias, of_bind};
-use crate::{binds, copies, own_copy, records};
+use crate::{copies, own_copy, records};
 
 pub struct IdleRoot {
     tree: OwnedFd,

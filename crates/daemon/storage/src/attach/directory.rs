@@ -16,7 +16,6 @@ use daemon_node::task::boxed;
 use tokio::sync::watch;
 use volumes::{CopyState, Mark};
 
-use super::fallback;
 use crate::context::StorageContext;
 use crate::records::{list, refuse_if_used, user_of};
 use crate::{blocking, copies, staleness, unclaimed};

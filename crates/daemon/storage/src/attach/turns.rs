@@ -1,8 +1,9 @@
 //! Lets one request at a time work on a volume, so that a repeated one finds the work done.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 
 /// A lock for each volume that has requests.
@@ -30,7 +31,7 @@ impl Turns {
     }
 
     fn lock_of(&self, id: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.0.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         let lock = locks.get(id).and_then(Weak::upgrade).unwrap_or_default();
         locks.insert(id.to_owned(), Arc::downgrade(&lock));

@@ -11,7 +11,7 @@ use api::Bind;
 use volumes::transfer::Transfer;
 use volumes::{CopyState, Location, Mark, Selection, Side, Storage, StorageError};
 
-use crate::bind_files::loan::is_writable;
+use crate::bind_files::loan::{Fingerprint, Loan, is_writable};
 
 /// As [`absence`], from the file's lookup.
 pub(crate) fn absence_in(path: &Path, found: &volumes::Lookup) -> Option<Mark> {
@@ -55,9 +55,18 @@ pub(crate) fn plan(transfer: &mut Transfer, bind: &Bind, source: &Path, copy: &s
     match crate::bind_files::tree(bind, &source) {
         (directory, Selection::Files(names)) if is_writable(bind) && bind.copy.is_none() => {
             let names = Vec::from_iter(names.iter().map(|name| name.as_slice()));
-            let owner = crate::bind_files::loan::loan_owner(bind, copies::Name::parse(copy).map(|name| name.time));
+            let owner = loan::loan_owner(bind, new_loan(copy, &source));
             transfer.plan_files(&owner, directory, &names, &Location::Scratch(copy.to_owned()))
         }
         (directory, selection) => transfer.plan_copy(&bind.id, directory, selection, copy),
     }
+}
+
+/// Notes in a writable bind that its new copy was made from the origin. `file` is one of the two.
+pub(crate) fn lend(bind: &mut Bind, file: &Path) {
+    bind.base = bind.copy.as_deref().and_then(|copy| new_loan(copy, file)).map(|loan| loan.to_string());
+}
+
+fn new_loan<'a>(copy: &'a str, file: &Path) -> Option<Loan<'a>> {
+    Some(Loan { base: Fingerprint::of(file), time: copies::Name::parse(copy)?.time })
 }

@@ -6,11 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use api::{ApiError, Bind, ErrorKind, Mount, RequestedSource, StorageRequest};
-use daemon_node::ids;
 use daemon_node::node::Node;
 use volumes::CopyState;
 
-use crate::bind_files::loan::WRITABLE;
+use crate::bind_files::loan::Access;
 use crate::context::StorageContext;
 use crate::{blocking, paths, records};
 
@@ -64,10 +63,7 @@ pub(crate) async fn on_job_node(
         if let RequestedSource::Bind(bind) = &mut mount.source
             && bind.id.is_empty()
         {
-            bind.id = format!("{:016x}", ids::number());
-            if !mount.read_only {
-                bind.id.insert(0, WRITABLE);
-            }
+            bind.id = if mount.read_only { Access::ReadOnly } else { Access::Writable }.new_id();
         }
     }
     Ok(mounts)

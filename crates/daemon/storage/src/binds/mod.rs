@@ -5,7 +5,6 @@
 //! | [`classify`] | which requested mounts are binds |
 //! | [`provide`] | finds the origin or a copy, for a start |
 //! | [`transfer`] | copies a bind to another node, outside a migration |
-//! | [`copies`] | this node's copies |
 //! | [`sweep`] | deletes the copies of removed jobs, and repeats write-backs |
 //! | [`merge`] | updates a copy that a job uses |
 //! | [`write_back`] | returns a writable file to its origin |
@@ -18,7 +17,7 @@
 //! * A read-only origin is never written, marked or deleted.
 //! * A migration doesn't change the content that the job sees.
 //! * The copy of a writable file is deleted only when the origin, or a file beside it, has its content.
-//! * A write-back overwrites the origin only during the [loan](lend) to which its copy belongs.
+//! * A write-back overwrites the origin only during the [loan](crate::bind_files::loan) to which its copy belongs.
 
 pub mod classify;
 mod crash;

@@ -155,7 +155,7 @@ async fn writable(node: &Arc<StorageContext>, need: Need<'_>, bind: &Bind) -> Re
     provided.path.clone_from(&provided.resolved);
     if provided.copy.is_some() {
         let file = crate::bind_files::source(&node.volumes, &provided).unwrap_or_default();
-        crate::bind_files::loan::lend(&mut provided, &file);
+        crate::bind_files::lend(&mut provided, &file);
     }
     Ok(provided)
 }

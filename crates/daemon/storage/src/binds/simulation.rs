@@ -27,7 +27,8 @@ use volumes::{Mark, Storage, Time};
 use super::crash::CRASH_AFTER;
 use super::{transfer, write_back};
 use crate::bind_files::copies::{self, Name, Temporary};
-use crate::bind_files::loan::{fingerprint, lend, mark_owner};
+use crate::bind_files::lend;
+use crate::bind_files::loan::{Fingerprint, mark_owner};
 use crate::bind_files::source;
 use crate::plan::{Planner, Subject};
 
@@ -324,7 +325,7 @@ impl World {
         } else {
             "write-back"
         });
-        let (crash_after, before) = (self.fails(4).then(|| self.random.u8(..4)), fingerprint(&self.file()));
+        let (crash_after, before) = (self.fails(4).then(|| self.random.u8(..4)), Fingerprint::of(&self.file()));
         CRASH_AFTER.set(crash_after);
         let confirmed = write_back::apply(&origin, &bind, &local).and_then(|beside| {
             self.events.extend(beside.map(|_| "set aside"));
@@ -340,7 +341,7 @@ impl World {
             assert!(has_crashed, "{error}");
             self.events.push("crash in a write-back");
             // The file system's clock has advanced between the mark and the interrupted write.
-            if fingerprint(&self.file()) != before && !self.delivered.contains(name) {
+            if Fingerprint::of(&self.file()) != before && !self.delivered.contains(name) {
                 self.pass(origin.look_up(&self.file()).unwrap().mark.map(|(_, mark)| mark));
                 self.touch(&self.file());
             }

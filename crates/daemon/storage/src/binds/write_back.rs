@@ -19,7 +19,7 @@ use volumes::{CopyState, Mark, Storage, StorageError, Time};
 use super::crash::crash_point;
 use super::{others, transfer};
 use crate::bind_files::copies::{self, Name, OWED, Temporary, is_owed};
-use crate::bind_files::loan::is_writable;
+use crate::bind_files::loan::{Fingerprint, Loan, is_writable, mark_owner};
 use crate::bind_files::{absence_in, at};
 use crate::context::StorageContext;
 use crate::{blocking, staleness};
@@ -212,7 +212,7 @@ async fn store(node: &Arc<StorageContext>, bind: Bind, local: Bind) -> Result<()
 
 /// The file operations of [`store`]. Returns the file beside the origin, if the content is saved there.
 pub(super) fn apply(storage: &Storage, bind: &Bind, local: &Bind) -> Result<Option<PathBuf>, StorageError> {
-    let (origin, owner) = (PathBuf::from(&bind.resolved), crate::bind_files::loan::mark_owner(bind));
+    let (origin, owner) = (PathBuf::from(&bind.resolved), mark_owner(bind));
     let copy = crate::bind_files::source(storage, local)?;
     if absence(storage, &origin)?.is_some_and(|mark| mark.owner == owner) {
         // In place, because other containers may have the file mounted.
@@ -225,8 +225,7 @@ pub(super) fn apply(storage: &Storage, bind: &Bind, local: &Bind) -> Result<Opti
         };
         return overwrite().map(|()| None).map_err(at(&origin));
     }
-    let is_unchanged = crate::bind_files::loan::fingerprint(&copy).as_deref()
-        == crate::bind_files::loan::base(bind).map(|(fingerprint, _)| fingerprint);
+    let is_unchanged = Loan::of(bind).and_then(|loan| loan.base).is_some_and(|it| Fingerprint::of(&copy) == Some(it));
     if is_unchanged || storage.digest(&origin)? == storage.digest(&copy)? {
         return Ok(None);
     }

@@ -14,7 +14,6 @@ use volumes::{Location, Selection, Side, Status, StorageError};
 use super::{Planner, Result};
 use crate::bind_files::copies::{self, Temporary};
 use crate::bind_files::{self, loan};
-use crate::binds::{self, transfer, write_back};
 use crate::job_root::Pinned;
 
 impl Planner {
@@ -48,7 +47,7 @@ impl Planner {
         }
         bind_files::plan(&mut self.transfer, bind, &source, &name)?;
         if bind.copy.replace(name).is_none() && loan::is_writable(bind) {
-            loan::lend(bind, &source);
+            bind_files::lend(bind, &source);
         }
         Ok(true)
     }

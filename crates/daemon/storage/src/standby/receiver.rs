@@ -7,7 +7,7 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use api::{ApiError, ErrorKind};
 use cluster_addr::VolumeRecord;
@@ -18,6 +18,7 @@ use daemon_node::peer::protocol::Arriving;
 use daemon_node::peer::{PeerStream, request};
 use daemon_node::task::boxed;
 use lifecycle::copies::Refusal;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::context::StorageContext;
@@ -50,8 +51,7 @@ pub async fn serve(node: &Arc<StorageContext>, mut stream: PeerStream, link: req
         return stream.refuse(error).await;
     }
     let (link, storage) = (receive::accept(stream).await?, Arc::clone(&node.volumes));
-    let on_point =
-        move |time: volumes::Time| *since_ms.lock().unwrap_or_else(PoisonError::into_inner) = Some(time.unix_ms());
+    let on_point = move |time: volumes::Time| *since_ms.lock() = Some(time.unix_ms());
     crate::standby_link::release_memory().await;
     let mut serving = tokio::task::spawn_blocking(move || volumes::transfer::serve_standby(link, &storage, on_point));
     let served = tokio::select! {

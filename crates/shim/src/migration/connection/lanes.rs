@@ -4,13 +4,12 @@
 //! marker by that lane's next frame, so it sees all messages in the order in which they were sent. It checks each
 //! batch, and has the lane's [placer](super::placers) write it. A message on the main connection waits for those writes.
 
-use std::io;
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use checkpoint::MemoryChunk;
 use checkpoint::memory::{Placement, Span, UnreadBatch};
@@ -331,9 +330,9 @@ fn broken() -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use parking_lot::Mutex;
     use std::net::TcpListener;
     use std::os::fd::OwnedFd;
-    use std::sync::Mutex;
 
     use super::*;
 
@@ -361,7 +360,7 @@ mod tests {
                 lanes
             });
             let mut lanes = Incoming::default();
-            let mut next = |lanes: &mut Incoming| lanes.next(&mut target, || accepted.lock().unwrap().pop());
+            let mut next = |lanes: &mut Incoming| lanes.next(&mut target, || accepted.lock().pop());
             for number in 0..40 {
                 let Arrival::Frame(frame) = next(&mut lanes) else { panic!("frame {number} is missing") };
                 assert!(frame.payload().ends_with(&vec![number; size(number)]), "frame {number}");

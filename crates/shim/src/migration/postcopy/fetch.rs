@@ -2,13 +2,14 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use api::{ApiError, Channel, ErrorKind, Obstacle};
 use checkpoint::postcopy::{Pager, Priority, Progress};
 use handoff::message::Claim;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::window::Window;
 use super::wire::{Connection, Request};
@@ -91,7 +92,7 @@ impl Paging {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Fetching>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

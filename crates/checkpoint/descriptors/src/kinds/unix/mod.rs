@@ -15,7 +15,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 
 use checkpoint_model::image::descriptors::{
-    Kind, LoggerConnection, SocketFile, Unaccepted, UnixImage, UnixMessage, UnixName, UnixState,
+    Kind, SocketFile, Unaccepted, UnixImage, UnixMessage, UnixName, UnixState,
 };
 use checkpoint_model::obstacles::cause::{Cause, UnixAddress};
 use serde_bytes::ByteBuf;

@@ -18,6 +18,7 @@ pub mod records;
 pub(crate) mod state;
 
 use std::collections::{BTreeMap, HashMap};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -101,9 +102,9 @@ fn apply_changes(node: &NetworkContext) {
     }
 }
 
-/// Follows the settings and the nodes. Never returns.
+/// Follows the settings and the nodes.
 #[boxed]
-pub async fn watch(node: Arc<NetworkContext>) {
+pub async fn watch(node: Arc<NetworkContext>) -> Infallible {
     let mut rules = HashMap::new();
     let mut next_read = Instant::now();
     loop {

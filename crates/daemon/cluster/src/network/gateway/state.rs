@@ -1,12 +1,12 @@
 //! The daemon's cache of the cluster's gateway configuration.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use api::NodeAddress;
 use daemon_node::machine::gateway::GatewayNeeds;
 use daemon_node::peer::protocol::PortRecord;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::proxy::Proxies;
@@ -65,6 +65,6 @@ impl Gateways {
 
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         // The state is a cache, which is usable after a panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

@@ -16,20 +16,21 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use cluster_addr::store::etcd::{Replica, peer_url};
-use program::DATA;
-use proxies::{PeerProxies, socket};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::machine;
 use crate::peer::Peers;
 use crate::peer::protocol::EtcdEndpoint;
 use crate::peer::protocol::etcd::{EtcdReport, Version};
 use crate::task::boxed;
+use program::DATA;
+use proxies::{PeerProxies, socket};
 
 /// The member's log, and the size above which it is deleted at the next start.
 const LOG: &str = "etcd.log";
@@ -106,7 +107,7 @@ impl Drop for Process {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl EtcdMember {
