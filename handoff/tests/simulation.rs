@@ -22,18 +22,15 @@ const NO_RECORD: (&str, u64) = ("none", 0);
 /// A successful migration takes about 60 steps. Even with all faults it must finish well within this limit.
 const STEP_LIMIT: usize = 20_000;
 
-struct Random(u64);
+struct Random(fastrand::Rng);
 
 impl Random {
     fn new(seed: u64) -> Random {
-        Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
+        Random(fastrand::Rng::with_seed(seed))
     }
 
     fn below(&mut self, bound: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 11) as usize % bound
+        self.0.usize(..bound)
     }
 
     fn chance(&mut self, one_in: usize) -> bool {

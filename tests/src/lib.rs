@@ -10,6 +10,7 @@ pub mod fixture;
 pub mod image;
 pub mod iperf;
 pub mod kubernetes;
+pub mod line;
 pub mod load;
 pub mod nodes;
 pub mod pattern;

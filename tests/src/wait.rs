@@ -36,6 +36,15 @@ pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     eventually(|| if holds() { Ok(()) } else { Err(format!("timed out waiting until {what}")) });
 }
 
+/// As [`wait_until`], with a message that is costly to compute.
+#[track_caller]
+pub fn wait_or_explain(explain: impl Fn() -> String, mut holds: impl FnMut() -> bool) {
+    let poll = Poll::start();
+    while !holds() {
+        assert!(poll.pause(), "{}", explain());
+    }
+}
+
 /// Repeats an attempt until it succeeds.
 ///
 /// # Panics

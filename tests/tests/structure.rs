@@ -1,20 +1,21 @@
 //! Rules for the source: every ignored test declares its kind, and imports form no cycle.
 //!
 //! The modules of a crate don't import each other in a cycle, so that each can be understood from its dependencies.
+//! Between top-level modules, an import counts for all files below them, and also through a parent's re-export.
 //! Imports between a module and its own descendants are allowed. Tests and `compat` modules are not checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Crates in which sibling directories must not form a cycle either.
+/// Crates in which deeper sibling directories must not form a cycle either.
 const LAYERED_CRATES: [&str; 2] = ["sys", "netplane"];
 
 /// The source directories of all library crates.
 fn crates() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
     let list = |directory: PathBuf| fs::read_dir(directory).expect("the workspace can be listed");
-    let entries = [root.to_owned(), root.join("crates"), root.join("crates/daemon")].into_iter().flat_map(list);
+    let entries = ["", "crates", "crates/checkpoint", "crates/daemon"].into_iter().flat_map(|it| list(root.join(it)));
     let sources = entries.map(|entry| entry.expect("an entry").path().join("src"));
     sources.filter(|source| source.join("lib.rs").exists()).collect()
 }
@@ -23,11 +24,13 @@ fn crates() -> Vec<PathBuf> {
 type Module = Vec<String>;
 
 fn modules(directory: &Path, at: &Module, found: &mut BTreeMap<Module, PathBuf>) {
+    let parent = ["mod.rs", "lib.rs"].map(|name| fs::read_to_string(directory.join(name)).unwrap_or_default()).concat();
     for entry in fs::read_dir(directory).expect("a directory of sources") {
         let path = entry.expect("an entry").path();
         let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
         let mut module = at.clone();
-        if ["compat", "tests", "main"].contains(&name.as_str()) {
+        let is_for_tests = parent.contains(&format!("#[cfg(test)]\nmod {name};"));
+        if is_for_tests || ["compat", "tests", "main"].contains(&name.as_str()) {
             continue;
         }
         if path.is_dir() {
@@ -133,6 +136,27 @@ fn imports(source: &Path) -> Graph {
     graph
 }
 
+/// The imports between a crate's top-level modules. An item that `lib.rs` re-exports belongs to its own module.
+fn top_level_imports(source: &Path) -> Graph {
+    let mut found = BTreeMap::new();
+    modules(source, &Vec::new(), &mut found);
+    let read = |module: &Module| paths(&fs::read_to_string(&found[module]).expect("a source file"));
+    let (root, mut graph) = (Module::new(), Graph::new());
+    let exports = read(&root);
+    for module in found.keys().filter(|module| **module != root) {
+        let top_level = |path: &Vec<String>| {
+            let mut used = resolve(path, module, &found)?;
+            if used == root {
+                let item = path.iter().find(|segment| !["crate", "super"].contains(&segment.as_str()));
+                used = resolve(exports.iter().find(|export| export.last() == item)?, &root, &found)?;
+            }
+            Some(used.get(..1)?.to_vec()).filter(|used| used[0] != module[0])
+        };
+        graph.entry(module[..1].to_vec()).or_default().extend(read(module).iter().filter_map(top_level));
+    }
+    graph
+}
+
 /// Attributes each import to the two siblings that contain its ends: `a::b::c -> a::d::e` becomes `a::b -> a::d`.
 fn between_siblings(graph: &Graph) -> Graph {
     let mut siblings = Graph::new();
@@ -177,6 +201,21 @@ fn assert_acyclic(sources: &[PathBuf], graph_of: impl Fn(&Path) -> Graph) {
 #[test]
 fn files_form_no_import_cycle() {
     assert_acyclic(&crates(), imports);
+}
+
+#[test]
+fn top_level_modules_form_no_import_cycle() {
+    assert_acyclic(&crates(), top_level_imports);
+}
+
+#[test]
+fn a_cycle_through_a_parent_and_a_re_export_is_found() {
+    let source = tempfile::tempdir().unwrap();
+    fs::create_dir(source.path().join("a")).unwrap();
+    for (file, code) in [("lib", "pub use b::B;"), ("a/mod", ""), ("a/x", "use crate::B;"), ("b", "use crate::a::A;")] {
+        fs::write(source.path().join(file).with_extension("rs"), code).unwrap();
+    }
+    assert_eq!(cycles(&top_level_imports(source.path())), ["a -> b -> a"]);
 }
 
 #[test]

@@ -36,16 +36,12 @@ impl Faults {
     pub const ALL: Faults = Faults { any: true, unchecked: false };
 }
 
-/// A seeded random number generator (splitmix64).
-pub struct Rng(u64);
+/// A seeded random number generator.
+pub struct Rng(fastrand::Rng);
 
 impl Rng {
     pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.u64(..)
     }
 
     pub fn below(&mut self, bound: u64) -> u64 {
@@ -290,7 +286,7 @@ impl World {
         let record = ClusterRecord { id: "sim".into(), prefixes: prefixes.to_vec() };
         let mut world = World {
             now: Duration::ZERO,
-            rng: Rng(seed),
+            rng: Rng(fastrand::Rng::with_seed(seed)),
             faults,
             queue: BinaryHeap::new(),
             count: 0,

@@ -15,14 +15,11 @@ fn corpus(target: &str) -> Vec<(PathBuf, Vec<u8>)> {
     paths.into_iter().map(|path| (path.clone(), std::fs::read(&path).expect("reading succeeds"))).collect()
 }
 
-struct Random(u64);
+struct Random(fastrand::Rng);
 
 impl Random {
     fn below(&mut self, bound: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33) as usize % bound.max(1)
+        self.0.usize(..bound.max(1))
     }
 }
 
@@ -57,7 +54,7 @@ fn the_corpus_and_its_mutations_cause_no_panic() {
         for (index, (path, input)) in corpus.iter().enumerate() {
             println!("{}", path.display());
             target(input);
-            let mut random = Random(0x9e37_79b9_7f4a_7c15 ^ (index as u64 + 1));
+            let mut random = Random(fastrand::Rng::with_seed(index as u64));
             for mutation in 0..MUTATIONS {
                 let other = &corpus[random.below(corpus.len())].1;
                 let bytes = mutate(&mut random, input, other);

@@ -650,18 +650,15 @@ mod tests {
             for at in (0..6000).step_by(500) {
                 pieces.push((at, 500));
             }
-            let mut random = seed | 1;
+            let mut random = fastrand::Rng::with_seed(seed);
             let mut covered = vec![false; 6000];
             let mut delivered = Vec::new();
             while !pieces.is_empty() {
-                random ^= random << 13;
-                random ^= random >> 7;
-                random ^= random << 17;
-                let (at, len) = pieces.swap_remove((random % pieces.len() as u64) as usize);
+                let (at, len) = pieces.swap_remove(random.usize(..pieces.len()));
                 let end = (at + len).min(6000);
                 receiver.insert(Instant::ZERO, start + at, &stream[at..end], end == 6000, &mut |parts| {
                     let offered = parts.concat();
-                    let taken = (random >> 20) as usize % 3 * offered.len() / 2;
+                    let taken = random.usize(..3) * offered.len() / 2;
                     delivered.extend_from_slice(&offered[..taken]);
                     taken
                 });

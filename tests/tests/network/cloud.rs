@@ -12,6 +12,7 @@ use tests::fixture::{REDIS, REDIS_PORT, binary, text};
 use tests::load::{self, Load};
 use tests::nodes::{STATEFUL, harden, nft};
 use tests::programs::python_echo;
+use tests::stored::wait_until;
 use tests::{Fixture, Setup};
 
 /// Makes the entry hook fail while the file `broken` is beside the script.
@@ -27,14 +28,6 @@ fn spec(nodes: usize) -> Spec {
 /// A cloud whose nodes run `script` before each `migd` command.
 fn cloud(spec: Spec, script: &str) -> Fixture {
     Setup::of(spec).script(script).network(Network::Cloud).up()
-}
-
-fn wait_until(fixture: &Fixture, what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out until {what}\n{}", fixture.state_logs());
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }
 
 /// Runs `migd`, and returns whether it succeeded and its standard error.

@@ -4,16 +4,15 @@
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use sys::namespaces::netns::NetNamespace;
 use sys::net::netlink::Netlink;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, text};
 use tests::nodes::{STATEFUL, WITH_CONTAINERS, add_container, harden, nft, on_node, set, setting};
-use tests::repetitions;
-use tests::wait::TIMEOUT;
-use tests::{Fixture, Setup};
+use tests::wait::wait_or_explain;
+use tests::{Fixture, Setup, repetitions};
 
 /// How long a host may take to refuse a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
@@ -47,15 +46,6 @@ fn connections_survive_behind_a_firewall_that_forwards_nothing() {
             ["ipv4/ip_forward", "ipv6/conf/all/forwarding"].map(|name| setting(&fixture, node, name)),
             ["0", "0"]
         );
-    }
-}
-
-/// Waits until the condition holds.
-fn wait_until(what: impl Fn() -> String, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "{}", what());
-        std::thread::sleep(Duration::from_millis(20));
     }
 }
 
@@ -112,7 +102,7 @@ fn network_settings_are_restored_after_the_last_job() {
     assert_ne!(["A", "B"].map(state), before);
     let _ = fixture.migd_output("A", &["kill", "redis"]);
     let differs = || format!("{before:?} became {:?}\n{}", ["A", "B"].map(state), fixture.state_logs());
-    wait_until(differs, || ["A", "B"].map(state) == before);
+    wait_or_explain(differs, || ["A", "B"].map(state) == before);
 }
 
 #[test]
@@ -193,7 +183,7 @@ fn a_respected_firewall_sees_the_packets_of_jobs_and_nothing_else_is_forwarded()
     assert_eq!(refused().expect_err("the port is closed").kind(), ErrorKind::TimedOut);
     set(&fixture, "A", "ipv4/ip_forward", "1");
     // Once the administrator enables forwarding, the SYN reaches node B, which refuses it.
-    wait_until(
+    wait_or_explain(
         || "not forwarded".into(),
         || refused().is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused),
     );
@@ -210,14 +200,14 @@ fn a_restarted_daemon_applies_a_new_firewall_mode_to_running_jobs() {
     fixture.lab.kill_daemon("A").expect("it runs");
     {
         let _respects = Respecting::start(&fixture);
-        wait_until(|| "not respected".into(), || forwards(&fixture) == ["0", "1", "1"]);
+        wait_or_explain(|| "not respected".into(), || forwards(&fixture) == ["0", "1", "1"]);
         assert!(fixture.connect(server).is_err(), "the firewall was bypassed");
         nft(&fixture, "A", ALLOW_JOBS);
         counter.steps(10);
     }
     nft(&fixture, "A", "flush chain inet stateful forward");
     fixture.lab.restart_daemon("A").expect("it starts");
-    wait_until(|| "still respected".into(), || forwards(&fixture) == ["0", "0", "0"]);
+    wait_or_explain(|| "still respected".into(), || forwards(&fixture) == ["0", "0", "0"]);
     counter.steps(10);
     Counter::new(&fixture, server).steps(1);
 }

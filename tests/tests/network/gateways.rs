@@ -10,6 +10,7 @@ use tests::load::{Load, echo};
 use tests::nodes::{STATEFUL, harden, nft};
 use tests::pattern::Pattern;
 use tests::python::{Python, assert_says, expect};
+use tests::wait::wait_until;
 use tests::{Fixture, Setup};
 
 /// Echoes TCP and UDP on port 7000. For each address among its arguments, it also connects there and echoes, and
@@ -61,14 +62,6 @@ fn connect(fixture: &Fixture, from: &str, to: SocketAddr) -> std::io::Result<Tcp
     let stream = fixture.lab.namespace(from)?.run(|| TcpStream::connect_timeout(&to, TIMEOUT))?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     Ok(stream)
-}
-
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "timed out until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// Sends 256 KB, and checks their echo.

@@ -2,7 +2,7 @@
 //! addresses in the first subnet.
 
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use api::{DoctorReport, NodeRoute, NodeView};
 use lab::{Spec, require};
@@ -11,7 +11,7 @@ use tests::fixture::{REDIS, REDIS_PORT, text};
 use tests::load::{Load, echo};
 use tests::nodes::{STATEFUL, harden, nft, on_node};
 use tests::programs::python_echo;
-use tests::wait::TIMEOUT;
+use tests::wait::{TIMEOUT, wait_or_explain};
 use tests::{Fixture, Setup};
 
 /// Strict reverse path filtering for IPv6, which has no rp_filter sysctl.
@@ -55,15 +55,6 @@ fn counters(fixture: &Fixture, client: &str, servers: [SocketAddr; 2]) -> [Count
         let stream = client.run(|| TcpStream::connect_timeout(&server, TIMEOUT));
         Counter::over(stream.unwrap_or_else(|error| panic!("{server}: {error}\n{}", fixture.state_logs())))
     })
-}
-
-/// Waits until the condition holds.
-fn wait_until(what: impl Fn() -> String, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "{}", what());
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }
 
 fn follows_into_the_other_subnet_and_back(fixture: &Fixture) {
@@ -145,7 +136,7 @@ fn large_packets_pass_after_the_path_mtu_shrinks() {
     lower_path_mtu(&fixture, "1300");
     fixture.back_and_forth("echo", 1, |_| (0..20).for_each(|_| load.must_progress()));
     let mtu = || nodes(&fixture, "A").into_iter().find(|node| node.name == "B").and_then(|node| node.mtu);
-    wait_until(|| format!("{:?}", nodes(&fixture, "A")), || mtu() == Some(1300));
+    wait_or_explain(|| format!("{:?}", nodes(&fixture, "A")), || mtu() == Some(1300));
     // New connections start with packets that need no fragmentation.
     fixture.move_job("echo", "A", "B");
     load.must_progress();
@@ -171,12 +162,12 @@ fn a_blocked_tunnel_is_reported_and_prevents_migration() {
         let what = format!("the tunnel to node {node} is blocked");
         findings(at).iter().any(|finding| finding.what.contains(&what) && finding.remedy.contains("UDP port 7700"))
     };
-    wait_until(|| format!("{:#?}", findings("A")), || is_named("A", "B"));
+    wait_or_explain(|| format!("{:#?}", findings("A")), || is_named("A", "B"));
     let refused = fixture.migd("A", &["move", "redis", "B"]).output().expect("migd starts");
     let message = text(&refused.stderr);
     assert!(!refused.status.success() && message.contains("the tunnel to node B is blocked"), "{message}");
     nft(&fixture, "B", "delete table inet closed");
-    wait_until(|| format!("{:#?}", findings("A")), || !is_named("A", "B"));
+    wait_or_explain(|| format!("{:#?}", findings("A")), || !is_named("A", "B"));
     fixture.move_job("redis", "A", "B");
     counter.steps(50);
 }
@@ -207,7 +198,7 @@ fn the_last_job_leaves_no_tunnel_behind() {
         let _ = fixture.migd_output("A", &["kill", "redis"]);
         let differs = || format!("{before:#?} became {:#?}\n{}", ["A", "B"].map(state), fixture.state_logs());
         let has_file = |node: &str| fixture.lab.names().state(node).join("network.json").exists();
-        wait_until(differs, || ["A", "B"].map(state) == before && !has_file("A") && !has_file("B"));
+        wait_or_explain(differs, || ["A", "B"].map(state) == before && !has_file("A") && !has_file("B"));
     }
 }
 
@@ -268,11 +259,11 @@ fn routers_learn_from_the_nodes_where_a_job_is() {
         let route = on_node(&fixture, "router", &["ip", "route", "get", &servers[0].ip().to_string()]);
         route.contains("dev eth1").then_some("B").or(route.contains("via 10.99.0.1 ").then_some("A"))
     };
-    wait_until(|| "the router has not learned the route".into(), || device() == Some("A"));
+    wait_or_explain(|| "the router has not learned the route".into(), || device() == Some("A"));
     let mut counters = counters(&fixture, "client2", servers);
     fixture.back_and_forth("redis", 2, |moved| {
         counters.iter_mut().for_each(|counter| counter.steps(50));
-        wait_until(|| "the router has not learned the new route".into(), || device() == Some(&moved.summary.to));
+        wait_or_explain(|| "the router has not learned the new route".into(), || device() == Some(&moved.summary.to));
         self::counters(&fixture, "client1", servers).iter_mut().for_each(|counter| counter.steps(10));
     });
 }

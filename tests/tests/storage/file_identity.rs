@@ -1,15 +1,12 @@
 //! Files keep their inode number, device number and birth time, or the jobs that depend on them don't migrate.
 
+use tests::line::migd;
 use tests::python::{Python, assert_says, expect};
 use tests::{Fixture, Setup};
 
 const REFUSED: i32 = 3;
 const CONNECT: &str = "connect = lambda: sqlite3.connect('/srv/data/db', isolation_level=None); db = connect()";
 const LOCK: &str = "lock = open('/srv/data/write.lock', 'w'); fcntl.lockf(lock, fcntl.LOCK_EX)";
-
-fn migd(fixture: &Fixture, line: &str, status: i32) -> String {
-    expect(fixture, "A", &line.split(' ').collect::<Vec<_>>(), status)
-}
 
 #[test]
 fn sqlite_keeps_all_commits_if_the_remedies_are_followed() {

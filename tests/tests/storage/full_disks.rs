@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use tests::fixture::text;
+use tests::line::output as migd;
 use tests::python::{assert_says, expect};
 use tests::wait::{eventually, wait_until};
 use tests::{Fixture, Setup};
@@ -32,10 +33,6 @@ fn free(fixture: &Fixture, node: &str, bytes: u64) {
     let file = File::options().write(true).open(filler(fixture, node)).expect("it exists");
     let length = file.metadata().expect("it is open").len();
     file.set_len(length.saturating_sub(bytes)).and_then(|()| file.sync_all()).expect("it shrinks");
-}
-
-fn migd(fixture: &Fixture, line: &str) -> String {
-    fixture.migd_output("A", &line.split(' ').collect::<Vec<_>>())
 }
 
 /// Runs a script in the volume of the job `db`, and returns its output or its errors.

@@ -7,17 +7,13 @@ use api::{StandbyStatus, unix_ms};
 use lab::Shaping;
 use serde_json::Value;
 use tests::fixture::binary;
-use tests::python::{Python, assert_says, expect};
+use tests::line::migd;
+use tests::python::{Python, assert_says};
 use tests::wait::{eventually, wait_until};
 use tests::{Fixture, Setup, postgresql};
 
 const PAIRS: &str = include_str!("../../programs/pairs.py");
 const VOLUMES: &str = "-v first:/srv/first -v /srv/second";
-
-/// Runs `migd` for node A, with arguments that contain no spaces.
-fn migd(fixture: &Fixture, line: &str, status: i32) -> String {
-    expect(fixture, "A", &Vec::from_iter(line.split(' ')), status)
-}
 
 fn pairs(fixture: &Fixture, options: &str, mode: &[&str]) -> String {
     let options = format!("run {options} {VOLUMES} python3 -c");

@@ -2,17 +2,13 @@
 
 use lab::Shaping;
 use tests::fixture::text;
+use tests::line::migd;
 use tests::processes::kill_all_in;
-use tests::python::{assert_says, expect};
+use tests::python::assert_says;
 use tests::wait::{eventually, wait_until};
 use tests::{Fixture, Setup};
 
 const RUN_FAILED: i32 = 125;
-
-/// Runs `migd` for node A, with arguments that contain no spaces.
-fn migd(fixture: &Fixture, line: &str, status: i32) -> String {
-    expect(fixture, "A", &Vec::from_iter(line.split(' ')), status)
-}
 
 /// Repeats a command until it succeeds.
 fn retry(fixture: &Fixture, line: &str) -> String {

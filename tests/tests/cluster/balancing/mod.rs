@@ -6,13 +6,9 @@ use std::collections::BTreeMap;
 
 use api::{BalanceMode, BalanceReport, DecisionState, Initiator, MigrationRecord, Motive};
 use tests::Fixture;
+use tests::line::migd_on as migd;
 use tests::python::{assert_says, expect};
 use tests::wait::eventually;
-
-/// Runs `migd` at a node, checks its exit status, and returns all of its output.
-fn migd(fixture: &Fixture, node: &str, line: &str, status: i32) -> String {
-    expect(fixture, node, &line.split(' ').collect::<Vec<_>>(), status)
-}
 
 fn report(fixture: &Fixture, line: &str) -> BalanceReport {
     let arguments: Vec<_> = line.split(' ').chain(["--json"]).collect();

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tests::fixture::{Process, text};
 use tests::python::{assert_says, expect};
-use tests::repetitions;
-use tests::{Fixture, Load, load};
+use tests::wait::wait_until;
+use tests::{Fixture, Load, load, repetitions};
 
 use http::{serving, version, visitors};
 
@@ -37,14 +37,6 @@ fn run(fixture: &Fixture, arguments: &[&str], port: u16) -> SocketAddr {
     let server = SocketAddr::new(inspect(fixture, "web")["address"].as_str().unwrap().parse().unwrap(), port);
     fixture.wait_until_it_serves("web", server);
     server
-}
-
-fn wait_until(what: &str, mut is_true: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !is_true() {
-        assert!(Instant::now() < deadline, "timeout: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 #[test]

@@ -11,15 +11,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde_json::Value;
 use tests::Fixture;
+use tests::line::output as migd;
 use tests::python::{Python, expect};
 
 const KERNEL: &str = "kernel";
 const USER: &str = "user";
-
-/// Runs `migd` for node A with arguments that contain no spaces. It must succeed.
-fn migd(fixture: &Fixture, line: &str) -> String {
-    fixture.migd_output("A", &Vec::from_iter(line.split(' ')))
-}
 
 /// Like [`migd`], for a command that must fail with this status. Returns its messages.
 fn refused(fixture: &Fixture, line: &str, status: i32) -> String {
