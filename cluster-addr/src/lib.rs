@@ -34,6 +34,13 @@
 //! ```
 //!
 //! `cargo run -p cluster-addr --example allocate` lets three nodes allocate at once, and compete for a job.
+//!
+//! # Invariants
+//!
+//! * Only a transaction allocates an address. The allocator's state is a cache. The transaction that creates a job
+//!   requires that this run of the daemon leases the address block, and that the address is unused or its quarantine
+//!   has expired. So a crash loses nothing, and a lease can be revoked at any time. Quarantine runs on the lease
+//!   holder's monotonic clock, and restarts with the daemon. Only the owner or an operator removes a job's record.
 
 pub mod allocator;
 pub mod cluster;

@@ -5,15 +5,9 @@ pub mod container {}
 
 /// Dumps and restores a job's file descriptors (fds).
 pub mod descriptors {
-    
-    
-    
-    
 
     /// The image format of fd tables and open files.
-    pub mod image {
-        
-    }
+    pub mod image {}
 }
 
 /// The crate's error type.

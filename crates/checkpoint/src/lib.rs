@@ -1,23 +1,26 @@
 //! Checkpoint and restore of a process tree, with live pre-copy of its memory.
 //!
+//! The lower layers are internal crates in this directory. Each uses only those below it, and `layers` re-exports their
+//! public items.
+//!
+//! | crate | content |
+//! | --- | --- |
+//! | [`checkpoint_descriptors`], [`checkpoint_memory`] | file descriptors; pre-copy and post-copy of memory |
+//! | [`checkpoint_sandbox`] | a job's namespaces, mounts and init, and the freeze |
+//! | [`checkpoint_model`] | the image, errors and obstacles |
+//!
+//! This crate combines them for whole processes:
+//!
 //! | module | content |
 //! | --- | --- |
-//! | [`sandbox`], [`init`] | the namespaces that a job runs in, and their PID 1 |
-//! | [`container`] | a root file system from an image's layers, and a PID namespace for the job's own PID 1 |
 //! | [`source`] | the source side of a migration: pre-copy, freeze, dump, then resume or discard |
 //! | [`target`] | the target side: create stub processes, fill their memory, restore, run |
 //! | [`preflight`] | the source's [`Offer`] and the target's checks of it |
 //! | [`obstacles`] | reasons why a job can't migrate |
-//! | [`image`], `image_extension` | the serialized process tree; memory is described by [`Layout`] |
-//! | [`process`] | freeze, dump and restore of processes and threads |
-//! | [`memory`] | address spaces: dirty page tracking and filling |
+//! | `image_extension` | the parts of an image that its public types have no fields for |
+//! | [`process`] | dump and restore of processes and threads |
 //! | [`throttle`] | slows down threads that dirty memory faster than it is copied |
-//! | [`postcopy`] | pages that the target fetches after the job has resumed |
-//! | [`descriptors`], [`external`] | file descriptors, and those among them that the caller restores |
 //! | [`files`] | paths that the job needs on the target, and its tmpfs mounts |
-//! | [`namespaces`] | namespaces that the job's programs created |
-//! | [`sysv`] | System V shared memory, semaphores and message queues |
-//! | [`terminals`] | pseudo-terminals and controlling terminals |
 //!
 //! The crate implements no TCP and no transport. File descriptors whose peer the caller holds are identified by
 //! [`External`] keys, and all data for the target is passed to a [`MemorySink`] or returned as a [`TreeImage`].

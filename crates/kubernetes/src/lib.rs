@@ -14,6 +14,11 @@
 //! | [`pod_settings`] | what admission tells the shim about a pod |
 //! | [`mirror`] | local copies of the API server's objects |
 //! | [`paths`], [`job_root`] | the files of a node, and those of a job |
+//!
+//! # Invariants
+//!
+//! * One pod controls a job. The job's labels name that pod, and only a compare-and-swap through a daemon changes them
+//!   (`binding.rs`).
 
 pub mod agent;
 pub mod binding;

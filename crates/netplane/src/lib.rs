@@ -30,6 +30,16 @@
 //! Invariants: a connection and its pair belong to one thread at a time. The plane keeps a duplicate of a program's end
 //! for no longer than one call; otherwise it would miss the program's close. While the plane is *parked* (suspended for
 //! a migration), it transfers no data or packets, and the workers have no connections.
+//!
+//! # Invariants
+//!
+//! * A socket is identified by its inode, never by a descriptor number. The shim holds no duplicate of the program's
+//!   end beyond one call, because the last `close` must show as a hang-up. The exception is an unconnected socket: the
+//!   shim keeps that end while the program holds a kernel socket in its place. A job can also hand sockets to its
+//!   descriptor store, which keeps it from migrating.
+//! * The data path is native. seccomp traps only control calls, `splice`, `sendfile` without an offset, calls with
+//!   `MSG_OOB`, `MSG_MORE` or `MSG_ERRQUEUE`, `MADV_DONTFORK`, `MADV_WIPEONFORK`, and setting `O_NOATIME`. With the
+//!   kernel engine, `bind` and `listen` are the only trapped calls of a TCP server.
 
 mod bridge;
 mod capture;

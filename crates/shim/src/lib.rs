@@ -4,7 +4,7 @@
 //!
 //! | thread | purpose |
 //! | --- | --- |
-//! | main | launches and migrates the [`job::Job`], or serves its [`home::Home`]; makes all ptrace calls |
+//! | main | launches and migrates the [`job::Job`], or serves its [`migration::home::Home`]; makes all ptrace calls |
 //! | control | a tokio runtime that serves `shim.sock` ([`control`]) and the job's DNS ([`services`]), checks its [`health`], and sends [`commands`] to the main thread |
 //! | stdio | copies the job's standard input and output ([`stdio`]) |
 //! | exec | one for each additional command in the job; copies its streams ([`exec`]) |
@@ -12,7 +12,7 @@
 //! | net | the packet pump and the bridge ([`netplane`]) |
 //! | pager, page fetcher, page server | transfer missing pages during post-copy |
 //!
-//! [`containers`] supervises the containers of a job with images. [`migration`] implements both sides of a migration, and [`job_file`] checkpoint files.
+//! [`job::supervise`] runs the containers of a job with images. [`migration`] implements both sides of a migration, and [`job_file`] checkpoint files.
 //!
 //! # Invariants
 //!
@@ -20,6 +20,13 @@
 //!   thread, and the TUN device disappears with its fd.
 //! * `exit.json` exists before any client learns that the job has exited.
 //! * The daemon may stop and restart: only the commit of a migration waits for it.
+//! * Only the job's own processes keep it alive. Commands of `migd exec` and health checks are *auxiliary* children of
+//!   init, which kills them when no other process is left. A job with images ends when none of its containers runs or
+//!   is due (`lifecycle/src/containers.rs`). The shim holds the other ends of their streams, and neither creates nor
+//!   closes one during a migration.
+//! * An upgrade and a migration exclude each other. The shim conducts an upgrade (`upgrade`), and no image holds any of
+//!   its state. A connection that hasn't been accepted always waits at the listener that would get it now
+//!   (`netstack/src/stack/takeover.rs`). With kernel sockets, it moves when its listener closes.
 
 pub use host::job_log as output;
 pub use node_net::links;

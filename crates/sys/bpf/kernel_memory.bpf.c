@@ -15,14 +15,16 @@ struct {
 SEC("raw_tp")
 int read_records(void *context)
 {
-    u64 count = request.count, len = request.len;
     request.task = bpf_get_current_task();
-    if (len > sizeof(request.records[0]))
-        return -E2BIG;
-    long errors = 0;
-    for (u64 i = 0; i < RECORDS && i < count; i++)
-        errors |= bpf_probe_read_kernel(request.records[i], len, (void *)request.records[i][0]);
-    return errors ? -EFAULT : 0;
+    for (u64 i = 0; i < RECORDS && i < request.count; i++) {
+        // This is checked for each call, because the verifier of Linux 6.1 loses the bounds of a spilled variable.
+        u64 len = request.len;
+        if (len > sizeof(request.records[i]))
+            return -E2BIG;
+        if (bpf_probe_read_kernel(request.records[i], len, (void *)request.records[i][0]) != 0)
+            return -EFAULT;
+    }
+    return 0;
 }
 
 // Reads one record, which may take the room of all.

@@ -6,7 +6,7 @@
 //! | [`fd_tables`] | reading a stopped process's descriptors and epoll watches with eBPF |
 //! | [`fs`] | inodes, extents, leases, loop devices |
 //! | [`socket`] | socket calls and options, Unix sockets, sock_diag |
-//! | [`proc`] | parsers for /proc |
+//! | [`proc`], `mountinfo` | parsers for /proc |
 //! | [`process`] | starting processes, signals, scheduling, credentials, seccomp |
 //! | [`syscall_counter`] | counting the system calls of other processes with eBPF |
 //! | [`memory`] | mappings, dirty page tracking, memfds, zero-copy sends |

@@ -42,7 +42,8 @@ fn no_process_restarts_and_no_connection_breaks() {
     cluster.script(&["load", "redis"]);
     cluster.script(&["chart"]);
     kubectl(&cluster, &format!("label namespace {} migd.internal/migrate=true", cluster.namespace()));
-    kubectl(&cluster, "cordon b c");
+    kubectl(&cluster, "taint nodes c system:NoSchedule");
+    kubectl(&cluster, "cordon b");
     let counters = serve_counters(&cluster);
     let script =
         |text| format!("containers: [{{name: main, image: 'localhost/busybox:1', command: [sh, -c, '{text}']}}]");
@@ -63,6 +64,7 @@ fn no_process_restarts_and_no_connection_breaks() {
     }
     cluster.apply(&manifests.join("\n---\n"));
     converge(WORKLOADS, || kubectl(&cluster, "get pods -l migd.internal/pod").matches("Running").count());
+    settled_pods(&cluster, WORKLOADS, "a");
     let servers = items(&cluster, "pods")
         .into_iter()
         .filter(|pod| pod["metadata"]["name"].as_str().unwrap().starts_with("redis"));

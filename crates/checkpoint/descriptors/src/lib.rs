@@ -1,8 +1,9 @@
 //! Dumps and restores a job's file descriptors (fds).
 //!
+//! This crate is an internal part of `checkpoint`. Its interface may change in any release.
+//!
 //! | module | contents |
 //! | --- | --- |
-//! | [`image`] | the image format: fd tables, open files and their objects |
 //! | `scan`, `fd_query` | listing the fds, and finding those that share an open file description |
 //! | `kinds` | one handler for each kind of file: obstacles, dump and restore |
 //! | `epoll_info` | reading epoll fdinfo in parallel during the pause |
@@ -13,9 +14,10 @@
 //! | `preview` | predicting the external sockets before the freeze |
 //! | `baseline`, `incremental` | omitting the unchanged external sockets from the image |
 //! | `readiness` | finding lost wake-ups in the checking mode |
-//! | `namespace` | running code in the job's namespaces |
 //! | `stub_pair` | the socket pair over which a stub receives its fds |
 //! | `restore` | recreating the files and installing them in the stubs |
+//! | `socket_options` | the options of the sockets that the kernel keeps |
+//! | [`job`] | the processes to which all this applies |
 //!
 //! An *external* fd is one whose other end the caller holds, such as a TCP socket or a standard stream; the caller
 //! migrates it. A *job PID* is a PID in the job's namespace, and a *host PID* one in the caller's. A *stub* is the

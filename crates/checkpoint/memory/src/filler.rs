@@ -16,7 +16,10 @@ use checkpoint_model::image::layout::{
     Area, Backing, Layout, MappedFile, OBJECT_BASE, ObjectKind, ProcessLayout, Protection, SharedObject,
 };
 use checkpoint_model::ranges::{Span, SpanSet};
+use checkpoint_sandbox::files::deleted;
 use checkpoint_sandbox::init::allocator::Allocator;
+use checkpoint_sandbox::mounts::tmpfs::{self, provisional};
+use checkpoint_sandbox::sysv;
 use sys::memory::memfd;
 use sys::memory::vm::{self, MAX_SEGMENTS, Memory};
 use sys::{Pid, fd};
@@ -354,7 +357,7 @@ impl Filler {
         };
         let file = match &description.kind {
             ObjectKind::SystemV { id, key } => {
-                checkpoint_sandbox::sysv::make_segment(self.init()?, *id, *key, description.size, Some(page_size))?
+                sysv::make_segment(self.init()?, *id, *key, description.size, Some(page_size))?
             }
             ObjectKind::Memfd(name) => create(name)?,
             ObjectKind::Anonymous => create(b"shared")?,
@@ -366,21 +369,20 @@ impl Filler {
     fn make(&self, description: &SharedObject, is_unmapped: bool) -> io::Result<File> {
         let name = match &description.kind {
             ObjectKind::SystemV { id, key } => {
-                return checkpoint_sandbox::sysv::make_segment(self.init()?, *id, *key, description.size, None);
+                return sysv::make_segment(self.init()?, *id, *key, description.size, None);
             }
             ObjectKind::Shm => {
                 let own = self.memory_systems.iter().find(|(device, _)| *device == description.device);
                 let top = match own {
                     Some((_, root)) => format!("/proc/self/fd/{}", root.as_raw_fd()).into(),
-                    None => checkpoint_sandbox::mounts::tmpfs::directory(self.init()?),
+                    None => tmpfs::directory(self.init()?),
                 };
-                let file =
-                    checkpoint_sandbox::mounts::tmpfs::provisional::open(&top, description.inode, own.is_some())?;
+                let file = provisional::open(&top, description.inode, own.is_some())?;
                 file.set_len(description.size)?;
                 return Ok(file);
             }
             ObjectKind::Deleted(path) if is_unmapped => {
-                let file = checkpoint_sandbox::files::deleted::make_deleted_beside(self.init()?, path)?;
+                let file = deleted::make_deleted_beside(self.init()?, path)?;
                 file.set_len(description.size)?;
                 return Ok(file);
             }

@@ -1,24 +1,31 @@
 //! Transfers a job's memory: pre-copy with dirty page tracking on the source, and writing into stubs on the target.
 //!
-//! The source's [`Tracker`] sends [`Layout`]s (the mappings) and [`MemoryChunk`]s (their content) through a
-//! [`MemorySink`] to the target's [`Filler`].
+//! This crate is an internal part of `checkpoint`. Its interface may change in any release.
+//!
+//! The source's [`Tracker`] sends layouts (the mappings) and chunks (their content) through a
+//! [`sink`] to the target's [`Filler`].
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | `layout`, `ranges` | the layout format, and sets of address ranges |
+//! | [`sink`] | the interface through which pages leave the source, and their reader |
 //! | `tracker`, `policy`, `stop` | pre-copy rounds, and the decision to freeze |
-//! | `address_space`, `reader`, `clean_ranges`, `pte_markers`, `direct_io` | finding and reading dirty pages |
+//! | `address_space`, `clean_ranges`, `pte_markers`, `direct_io` | finding and reading dirty pages |
 //! | `excerpt` | sampling pages for a prediction |
 //! | `areas`, `flags`, `files` | classifying mappings, their flags and their files |
 //! | `shared_objects`, `hugetlb`, `cow` | shared memory, huge pages, and pages shared since a fork |
 //! | `filler`, `placement`, `mapping`, `deferred`, `reopened`, `stubs` | creating and filling the mappings on the target |
+//! | [`postcopy`] | pages that the target fetches after the job has resumed |
+//! | [`vdso`] | locates and describes a kernel's vDSO |
 //!
 //! Invariants:
 //! - A page that isn't sent reads on the target as its backing: zeros, or the file's bytes.
 //! - The target's content depends only on the sequence of layouts and chunks, so the source always knows it
-//!   ([`ProcessLayout::kept`] is computed on both sides).
+//!   (`ProcessLayout::kept` is computed on both sides).
 //! - Tracking leaves nothing behind. The job can see it only in `/proc`, and in an extended attribute of large shared
 //!   memory files (`shared_objects::tripwire`).
+//! - A missing page never reads as zeros. During post-copy, a userfaultfd closes only when its address space lacks no
+//!   page or all of the job's processes are dead. A broken link only stalls threads. The job is killed only if the
+//!   source's shim is certainly gone.
 //!
 //! Limits:
 //! - Shared mappings of named files aren't copied. The file must be on the target by the time of the restore.

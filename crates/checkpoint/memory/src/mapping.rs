@@ -4,6 +4,7 @@ use std::io;
 use std::os::fd::BorrowedFd;
 
 use checkpoint_model::image::layout::{Area, AreaFlags, Backing, ProcessLayout, Protection};
+use checkpoint_model::job::REGION_AT;
 use checkpoint_model::ranges::{Span, SpanSet};
 use sys::memory::vm;
 
@@ -82,7 +83,7 @@ pub const KEYS: u8 = 15;
 /// the kernel would extend down to them when a program such as `ps` reads `/proc/PID/cmdline`.
 pub(crate) fn clear_command_line(script: &mut Script<'_>) -> io::Result<()> {
     // `struct prctl_mm_map`. The range of the code must not be empty; the auxiliary vector and executable are kept.
-    let mut addresses = [checkpoint_model::job::REGION_AT; 11];
+    let mut addresses = [REGION_AT; 11];
     addresses[1] += 1;
     let map = [addresses.map(u64::to_ne_bytes).as_flattened(), &[0; 12], &u32::MAX.to_ne_bytes()].concat();
     script.begin(1, map.len() + 1)?;

@@ -1,4 +1,16 @@
-//! TODO
+//! The types that all layers of `checkpoint` share.
+//!
+//! This crate is an internal part of `checkpoint`. Its interface may change in any release.
+//!
+//! | module | content |
+//! | --- | --- |
+//! | [`image`] | the serialized process tree, with its memory layout and descriptors |
+//! | [`error`], [`obstacles`] | failures, and the reasons why a job can't migrate |
+//! | [`job`], [`exit_status`], [`clocks`] | a running job's processes and clocks |
+//! | [`external`] | the descriptors and terminals that the caller restores |
+//! | [`held_file`] | a path that the job uses, and how |
+//! | [`ranges`], [`sparse`] | sets of address ranges; file contents without their holes |
+//! | [`parallel`], [`deadline`] | spreads work over the CPUs; limits its time |
 
 #![allow(missing_docs, reason = "items are public only for the other layers of `checkpoint`")]
 

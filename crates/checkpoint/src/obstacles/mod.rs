@@ -2,13 +2,8 @@
 //!
 //! | module | content |
 //! | --- | --- |
-//! | [`cause`] | the causes, with their messages, codes and remedies |
-//! | [`blocker`] | a cause with the process and file descriptor that it applies to |
-//! | [`move_obstacle`] | an obstacle as text |
 //! | `keys` | detects kernel keys |
 //! | `landlock` | detects threads confined by Landlock |
-//! | `mounts` | detects mounts that the job added |
-//! | `network` | detects network interfaces and firewall rules that the job added |
 //! | `warnings` | detects state whose loss doesn't prevent a migration |
 
 pub(crate) mod keys;

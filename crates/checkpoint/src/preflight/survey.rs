@@ -4,6 +4,7 @@ use std::cell::OnceCell;
 use std::collections::HashSet;
 use std::os::unix::ffi::OsStrExt;
 
+use checkpoint_descriptors::NodeConnections;
 use checkpoint_descriptors::job::{Job, Process};
 use checkpoint_memory::vdso::{self, VdsoRanges};
 use checkpoint_model::clocks::Clocks;
@@ -36,7 +37,7 @@ pub(crate) fn blockers(
     inside: &SandboxView,
     processes: &[TrackedProcess],
     external: &dyn External,
-    connections: &checkpoint_descriptors::NodeConnections,
+    connections: &NodeConnections,
 ) -> Result<Vec<Blocker>> {
     let mut reasons = Vec::new();
     for process in inside.processes()? {

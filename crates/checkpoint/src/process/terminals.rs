@@ -19,7 +19,7 @@ use checkpoint_model::job::INIT;
 use checkpoint_model::obstacles::cause::{Cause, ProcessAttribute};
 use checkpoint_sandbox::enter::enter_kinds;
 use checkpoint_sandbox::terminals::content::PtyPair;
-use checkpoint_sandbox::terminals::{PTMX, open_flags};
+use checkpoint_sandbox::terminals::{self, PTMX, open_flags};
 use sys::fd::{self, tty};
 use sys::inject::SyscallBatch;
 use sys::proc::Task;
@@ -248,7 +248,7 @@ fn check(image: &ProcessImage, stubs: &mut Stubs) -> Result<()> {
     let process = image.process;
     let stat = stubs.inside.proc.stat(Task::Process(process));
     let stat = stat.map_err(|error| Error::process(process, "reading its stat", error))?;
-    let has = checkpoint_sandbox::terminals::number(&stat);
+    let has = terminals::number(&stat);
     let wanted = image.terminal.map(|terminal| terminal.number);
     if has == wanted {
         return Ok(());

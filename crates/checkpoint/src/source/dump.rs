@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use checkpoint_descriptors::job::{Job, Process, SyscallInjector};
+use checkpoint_descriptors::{Incremental, Known};
 use checkpoint_memory::sink::MemorySink;
 use checkpoint_memory::vdso::VdsoRanges;
 use checkpoint_model::error::{Error, Result};
@@ -144,7 +145,7 @@ impl Source {
         let settings = self.spares.pop().unwrap_or_default().call(move || settings.changes(init));
         let settings = settings.map_err(|error| Error::system("starting a thread for the dump", error))?;
         let batches = &mut SourceInjector(&mut by_pid);
-        let known = checkpoint_descriptors::Known {
+        let known = Known {
             queues: self.queue_directory.as_ref(),
             names: self.files.names.clone(),
             connections: Some(&self.connections),
@@ -245,7 +246,7 @@ impl Source {
             let (pids, sets) = ((pid, self.inside.init), (&system_v, namespaces.as_slice()));
             adjustments.extend(semaphore_undo::dump(image, pids, sets, &mut SourceInjector(&mut by_pid))?);
         }
-        let sockets = self.incremental.as_ref().and_then(checkpoint_descriptors::Incremental::difference);
+        let sockets = self.incremental.as_ref().and_then(Incremental::difference);
         Extension { profiles, adjustments, unchanged_threads, sockets, readiness: None }.store(&mut settings)?;
         view::sort_parents_first(&mut images, |image| (image.process, image.parent));
         // Queried last: a main process that init hasn't reaped by now is certain to be in `images`.

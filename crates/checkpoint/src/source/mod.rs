@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use checkpoint_descriptors::job::{Job, Process};
 use checkpoint_descriptors::pending_accept::PendingAcceptCheck;
 use checkpoint_descriptors::unaccepted::Taken;
-use checkpoint_descriptors::{Preview, QueueDirectory};
+use checkpoint_descriptors::{EpollInfo, HeldLock, Incremental, NodeConnections, Preview, QueueDirectory};
 use checkpoint_memory::sink::{MemoryChunk, MemorySink, RoundStats};
 use checkpoint_memory::{Tracker, UnreadBatch};
 use checkpoint_model::clocks::Clocks;
@@ -108,13 +108,13 @@ pub struct Source {
     /// By PID, the pages that the target has freed for post-copy.
     given_up: HashMap<u32, SpanSet>,
     /// File locks that the frozen job has released for the target.
-    locks: Vec<checkpoint_descriptors::HeldLock>,
+    locks: Vec<HeldLock>,
     /// Pending connections that were removed from the job's accept queues.
     unaccepted: Taken,
-    connections: checkpoint_descriptors::NodeConnections,
+    connections: NodeConnections,
     /// The job's epoll instances as of the last scan.
-    epolls: Vec<checkpoint_descriptors::EpollInfo>,
-    incremental: Option<checkpoint_descriptors::Incremental>,
+    epolls: Vec<EpollInfo>,
+    incremental: Option<Incremental>,
     /// `/dev/shm` and each other tmpfs of the job's.
     tmpfs: Vec<tmpfs::mounted::OwnTmpfs>,
     /// The tmpfs files that were pre-copied.
@@ -180,7 +180,7 @@ impl Source {
             given_up: HashMap::new(),
             locks: Vec::new(),
             unaccepted: Taken::default(),
-            connections: checkpoint_descriptors::NodeConnections::default(),
+            connections: NodeConnections::default(),
             epolls: Vec::new(),
             incremental: None,
             early_files: Sent::default(),
@@ -414,8 +414,7 @@ impl Source {
         let job = Job { init: self.inside.init, processes: &processes };
         let (mut parts, epolls) = checkpoint_descriptors::preview(&job, external, most)?;
         self.epolls = epolls;
-        self.incremental =
-            self.incremental.take().or_else(|| checkpoint_descriptors::Incremental::new(&processes, self.verifies));
+        self.incremental = self.incremental.take().or_else(|| Incremental::new(&processes, self.verifies));
         self.idle_threads = freeze::idle_threads(&self.inside, &living).into_iter().flat_map(|(_, all)| all).collect();
         self.prepare_dump(&living, parts.iter().map(|part| part.slots.len()).sum());
         parts.extend(early_threads::preview(&self.inside, &living));

@@ -20,7 +20,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use checkpoint_descriptors::job::{Job, Process};
+use checkpoint_descriptors::readiness::Unannounced;
 use checkpoint_descriptors::{Early, Preview, Restorer};
+use checkpoint_memory::sink::MemoryChunk;
 use checkpoint_memory::{Filler, Placement};
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::exit_status::Root;
@@ -246,11 +248,11 @@ impl Target {
 
     /// Writes pages into a stub's memory.
     pub fn pages(&mut self, process: u32, address: u64, data: &[u8]) -> Result<()> {
-        self.batch(&[checkpoint_memory::sink::MemoryChunk { process, address, data }])
+        self.batch(&[MemoryChunk { process, address, data }])
     }
 
     /// Writes several runs of pages, with as few system calls as possible.
-    pub fn batch(&mut self, chunks: &[checkpoint_memory::sink::MemoryChunk<'_>]) -> Result<()> {
+    pub fn batch(&mut self, chunks: &[MemoryChunk<'_>]) -> Result<()> {
         let written = match self.plan_batch(chunks)? {
             Some(placement) => placement.write(chunks),
             None => self.filler.batch(chunks),
@@ -260,7 +262,7 @@ impl Target {
 
     /// Lets another thread write these chunks, if possible; otherwise call [`Target::batch`]. The write must have ended
     /// before any other method is called, and before the same pages are written again.
-    pub fn plan_batch(&mut self, chunks: &[checkpoint_memory::sink::MemoryChunk<'_>]) -> Result<Option<Placement>> {
+    pub fn plan_batch(&mut self, chunks: &[MemoryChunk<'_>]) -> Result<Option<Placement>> {
         sleepers::before_pages(&mut self.stubs, chunks)?;
         let Some(layout) = self.filler.layout_if_plain(chunks) else { return Ok(None) };
         let (stub, ends) = (self.stubs.get(layout.process)?, [0, chunks.len() - 1].map(|index| chunks[index].address));
@@ -460,7 +462,7 @@ impl Target {
         };
         restorer.place(&mut self.stubs, externals, &mut objects)?;
         if let Some(source) = &extension.readiness {
-            source.verify(&checkpoint_descriptors::readiness::Unannounced::read(&listed)?)?;
+            source.verify(&Unannounced::read(&listed)?)?;
         }
         restorer.name_private_sockets(&self.tmpfs.given().map(|own| own.device).collect::<Vec<_>>())?;
         self.tmpfs.finish(&image.shm, &image.tmpfs)?;

@@ -2,8 +2,6 @@
 //!
 //! This crate is an internal part of `daemon`. Its interface may change in any release.
 //!
-//! Only a job's [`driver`] changes the job, as its state machine in the crate `lifecycle` directs.
-//!
 //! | module | purpose |
 //! | --- | --- |
 //! | [`driver`] | carries out the state machine's effects |
@@ -39,6 +37,13 @@
 //! | [`rollback`] | returns a job that a migration's target could not start |
 //! | [`resolve`] | ends a migration that is stuck on an unreachable store |
 //! | [`lost_records`] | recreates the missing records of running jobs |
+//! | [`selectors`] | commands for `JOB/NAME`, on the node that gets them |
+//! | `follow` | keeps a client's request with a job that migrates |
+//!
+//! # Invariants
+//!
+//! * Only a job's driver changes the job. Its state machine acknowledges a change once it is durable. A new run starts
+//!   only after the last one's shim and cgroup are gone, and while the node has the job's claim.
 
 #![allow(missing_docs, reason = "items are public only for the other crates of the daemon")]
 

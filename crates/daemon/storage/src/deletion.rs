@@ -10,6 +10,7 @@ use daemon_node::store::census::Census;
 use daemon_node::task::boxed;
 use volumes::{Location, Selection};
 
+use crate::bind_files::copies::Name;
 use crate::context::StorageContext;
 use crate::survey::{self, Found};
 use crate::{blocking, own_copy, records};
@@ -204,7 +205,7 @@ async fn delete_orphaned_scratch(node: &Arc<StorageContext>) -> Result<(), ApiEr
     let mut names = node.volumes.scratch_names();
     let (jobs, _) = node.store.cluster()?.jobs().await.map_err(|error| node.store.report_error(error))?;
     names.retain(|name| !jobs.iter().any(|job| name.starts_with(job.id.as_str())));
-    names.retain(|name| crate::bind_files::copies::Name::parse(name).is_none());
+    names.retain(|name| Name::parse(name).is_none());
     // A restored store may not know them yet.
     names.retain(|name| !name.split_once('-').is_some_and(|(job, _)| node.jobs.is_here(job)));
     blocking(node, |node| {

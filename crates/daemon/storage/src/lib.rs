@@ -5,18 +5,18 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`attach`] | attaches volumes to a job, and fetches their current copies |
-//! | [`binds`] | the files and read-only directories that stay on their node |
+//! | [`binds`], [`bind_files`] | the files and read-only directories that stay on their node |
 //! | [`mounts`] | the mounts that a job's shim sets up |
 //! | [`devices`] | the device numbers that are reserved for a volume |
 //! | [`copies`] | where a volume's copies are, and their marks |
-//! | [`own_copy`] | this node's copy, as the rules in [`lifecycle::copies`] see it |
+//! | [`own_copy`], [`staleness`] | this node's copy, as the rules in [`lifecycle::copies`] see it |
 //! | [`records`], [`users`] | the volumes in the store, and the jobs that have them |
 //! | [`inventory`], [`registration`] | this node's own list of its volumes, which corrects a restored store |
 //! | [`commands`] | `migd volume` |
 //! | [`resize`] | grows a managed volume |
 //! | [`survey`], [`deletion`] | finds and deletes copies on all nodes |
 //! | [`leaving`] | marks a copy as stale after an interrupted transfer |
-//! | [`superseded`] | sets aside the newer copies of a job that has failed over, and reverts to them |
+//! | [`superseded`], [`revert`] | sets aside the newer copies of a job that has failed over, and reverts to them |
 //! | [`unclaimed`] | unmarks a directory after an interrupted start |
 //! | [`health`] | full disks, and full or failed volumes |
 //! | [`failed_disks`] | disks that reject all writes |
@@ -25,11 +25,12 @@
 //! | [`paths`] | classifies files by path: temporary, log, or in a system directory |
 //! | [`send`], [`receive`] | the two sides of a file transfer, over a [`connection`]; [`transfers`] lists those in progress |
 //! | [`source_check`] | proves that a transfer copies the tree that the job has mounted |
-//! | [`standby`] | the two sides of the transfer that keeps a standby copy |
+//! | [`standby`], [`standby_link`] | the two sides of the transfer that keeps a standby copy |
 //! | [`snapshot`] | the state of a job's files in a checkpoint |
 //! | [`archives`] | exports and imports of volumes, and `migd cp` |
 //! | [`checkpoint_pauses`] | lets an export use the pause of a checkpoint |
 //! | [`containers`] | images and writable layers |
+//! | `replaced` | keeps the data from before an import |
 //!
 //! # Invariants
 //!
@@ -38,6 +39,11 @@
 //! * A volume has at most one job.
 //! * No job starts on a copy that isn't current, unless `--allow-stale` is given.
 //! * Only `--force` deletes a job's volume, a directory's last copy, or files in a directory that migd didn't create.
+//! * A standby copy is one moment of all its volumes. It changes only by applying a committed journal
+//!   (`volumes/src/transfer/journal.rs`), and never while a job of its node uses it (`standby/receiver.rs`).
+//! * A read-only bind's origin is never changed, and a migration never changes the content that the job sees (`binds`).
+//!   The copy of a writable file is deleted only after its write-back. `binds/simulation.rs` checks this on real files,
+//!   with crashes and repeated requests.
 
 #![allow(missing_docs, reason = "items are public only for the other crates of the daemon")]
 

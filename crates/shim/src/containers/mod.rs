@@ -3,9 +3,7 @@
 //! | module | content |
 //! | --- | --- |
 //! | [`table`] | their state, which the control thread reads and a migration carries |
-//! | [`setup`] | a container's root, mounts and restrictions |
 //! | [`inode_ranges`] | the inode numbers of their images' files |
-//! | [`supervise`] | the main thread starts, stops and restarts them, as [`lifecycle::containers`] decides |
 
 pub mod inode_ranges;
 pub mod table;

@@ -3,8 +3,8 @@
 //! | module | content |
 //! | --- | --- |
 //! | [`start`] | the main thread starts a command |
-//! | [`command`] | a command's streams, their buffers, and the thread that copies them |
-//! | [`table`] | the job's commands, and their part in a migration |
+//! | [`crate::stdio::exec`] | a command's streams, their buffers, and the thread that copies them |
+//! | [`crate::stdio::execs`] | the job's commands, and their part in a migration |
 //! | [`serve`] | the control thread serves a client |
 //! | [`capture`] | the control thread runs a command itself |
 //!

@@ -1,4 +1,10 @@
 //! A job on its node: its resources, its launch and its exit.
+//!
+//! | module | content |
+//! | --- | --- |
+//! | [`setup`] | a container's root, mounts and restrictions |
+//! | [`supervise`] | the main thread starts, stops and restarts containers, as [`lifecycle::containers`] decides |
+//! | `notify` | sd_notify(3) messages and the descriptor store |
 
 pub(crate) mod notify;
 pub(crate) mod setup;

@@ -13,7 +13,6 @@
 //! | --- | --- |
 //! | `machine` | the stages, on the main thread |
 //! | `readiness` | decides whether the new version is ready |
-//! | `notify` | sd_notify(3) messages and the descriptor store |
 //! | `state` | what the main thread and the control thread share |
 //! | `requests` | starts an upgrade and reports its status, on the control thread |
 

@@ -5,7 +5,6 @@ use std::ffi::{CStr, CString};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-
 use crate::errno::{check, owned};
 pub use crate::mountinfo::Attributes;
 

@@ -12,6 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use checkpoint_model::image::descriptors::{Kind, PipeEnd, PipeImage};
 use checkpoint_model::obstacles::cause::Cause;
+use checkpoint_sandbox::files::deleted;
 use serde_bytes::ByteBuf;
 use sys::{fd, libc};
 
@@ -170,7 +171,7 @@ pub(crate) struct Restored {
 /// Recreates a pipe with its content. Must run in the job's mount namespace.
 pub(crate) fn make(image: &PipeImage) -> io::Result<Restored> {
     let (read, write) = match &image.path {
-        Some(path) if image.removed => checkpoint_sandbox::files::deleted::create_then_unlink(path, false, |path| {
+        Some(path) if image.removed => deleted::create_then_unlink(path, false, |path| {
             fd::make_fifo(path)?;
             open_fifo(path.as_os_str(), image)
         })?,

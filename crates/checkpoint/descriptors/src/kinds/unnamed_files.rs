@@ -10,6 +10,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 
 use checkpoint_model::image::descriptors::{ContentFile, ContentImage, Kind, Origin};
+use checkpoint_model::image::layout::SharedObject;
 use checkpoint_model::obstacles::cause::{Cause, UnsupportedMemory};
 use checkpoint_model::sparse;
 use checkpoint_sandbox::files::deleted::{directory_of, make_deleted};
@@ -78,9 +79,7 @@ fn content(seen: &ScannedFile, dump: &DumpContext<'_>) -> Result<ContentImage, D
     let file = seen.file()?.as_fd();
     let status = fd::status(file)?;
     let device = fd::device_numbers(status.device);
-    let carried = |object: &&checkpoint_model::image::layout::SharedObject| {
-        (object.device, object.inode) == (device, status.inode)
-    };
+    let carried = |object: &&SharedObject| (object.device, object.inode) == (device, status.inode);
     let in_memory_image = dump.layout.objects.iter().any(|object| carried(&object));
     if let Some(cause) = obstacle(seen) {
         return Err(DumpError::Blocked(cause));

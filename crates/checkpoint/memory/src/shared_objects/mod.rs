@@ -21,6 +21,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use checkpoint_model::image::layout::{AreaFlags, Backing, ObjectKind, ProcessLayout, SharedObject};
 use checkpoint_model::ranges::{Span, SpanSet};
 use checkpoint_sandbox::files::hard_links::LinkFinder;
+use checkpoint_sandbox::sysv;
 use sys::memory::memfd;
 use sys::{Pid, fd, libc};
 
@@ -124,7 +125,7 @@ impl Objects {
         let mut kind = found.kind.clone();
         if let ObjectKind::SystemV { id, key } = &mut kind {
             // The mapping's name has the original key, which may have been reused for another segment.
-            *key = checkpoint_sandbox::sysv::key(found.pid, *id)?.unwrap_or_default();
+            *key = sysv::key(found.pid, *id)?.unwrap_or_default();
         }
         self.add(kind, (found.device, found.inode), file, found.writable).map(|object| object.description.id)
     }

@@ -1,16 +1,7 @@
 //! Mount, PID and user namespaces that the job's programs created, as sandboxes, container runtimes and browsers do.
 //!
-//! A process can't change its PIDs, and its mapped files are resolved through its mounts. So unlike the namespaces in
-//! `unshared`, these are created during pre-copy, and every memory layout describes them.
-//!
-//! | module | content |
-//! | --- | --- |
-//! | `scan` | finds the namespaces and their obstacles on the source |
-//! | `mountinfo` | parses mount tables, and describes a nested one relative to the job's |
-//! | `restore` | recreates the namespaces on the target |
-//! | `mount_tree` | builds the mounts of one namespace |
-//! | `paths` | the job's paths that the mounts depend on |
-//! | `files` | tmpfs mounts that exist only in these namespaces |
+//! A process can't change its PIDs, and its mapped files are resolved through its mounts. So unlike other
+//! namespaces, these are created during pre-copy, and every memory layout describes them.
 //!
 //! All other code uses PIDs of the job's namespace; [`Member`] has the PIDs that programs see.
 //!

@@ -1,6 +1,5 @@
 //! The content of a job's tmpfs mounts in an image.
 
-
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 

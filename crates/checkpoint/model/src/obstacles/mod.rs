@@ -1,4 +1,10 @@
-//! TODO
+//! The reasons why a job can't migrate.
+//!
+//! | module | content |
+//! | --- | --- |
+//! | [`cause`] | the causes, with their messages, codes and remedies |
+//! | [`blocker`] | a cause with the process and file descriptor that it applies to |
+//! | [`move_obstacle`] | an obstacle as text |
 
 pub mod blocker;
 pub mod cause;

@@ -1,4 +1,13 @@
-//! TODO
+//! Examines the node's files that a job uses.
+//!
+//! | module | content |
+//! | --- | --- |
+//! | `node_paths` | tells paths on the node's file systems from virtual and job-private ones |
+//! | `hard_links` | finds another hard link to an unlinked file |
+//! | `fingerprint` | hashes that distinguish files of equal name and size |
+//! | `requirements` | derives the files that the offer requires from the files that the job uses |
+//! | `file_details` | optional fields of the offer that describe files |
+//! | `deleted` | creates files without a name |
 
 pub mod deleted;
 pub mod file_details;

@@ -2,9 +2,13 @@
 //!
 //! | module | content |
 //! | --- | --- |
-//! | [`nested`] | mount, PID and user namespaces |
-//! | `unshared` | UTS, IPC, cgroup and network namespaces |
 //! | `settings` | host names, sysctls, addresses and routes of a namespace |
+//! | `network` | detects network interfaces and firewall rules that the job added |
+//! | `scan` | finds mount, PID and user namespaces and their obstacles on the source |
+//! | `restore` | recreates the namespaces on the target |
+//! | `mount_tree` | builds the mounts of one namespace |
+//! | `paths` | the job's paths that the mounts depend on |
+//! | `files` | tmpfs mounts that exist only in these namespaces |
 
 pub mod files;
 mod mount_tree;

@@ -4,11 +4,7 @@
 //! either a server in the job, such as sshd or tmux, or the caller holds the master. A terminal whose master was closed
 //! is recreated and hung up again.
 //!
-//! | module | content |
-//! | --- | --- |
-//! | `content` | dumps and restores queued data |
-//! | `external` | terminals whose master the caller holds |
-//! | `restore` | recreates terminals, including controlling ones |
+//! `content` dumps and restores their queued data.
 //!
 //! Not migrated: the kernel's cursor column (used to erase a tab during line editing), a pending literal-next character
 //! (^V), and echoes that are queued behind a full master.

@@ -1,4 +1,13 @@
-//! TODO
+//! The state of a job's threads that must outlast a stop.
+//!
+//! | module | content |
+//! | --- | --- |
+//! | `timed_syscalls` | interrupted system calls with a timeout |
+//! | `partial_syscalls` | system calls that the freeze interrupted after a partial transfer |
+//! | `restarted_timeouts` | timeouts that each pause would start again |
+//! | `security_labels` | AppArmor profiles and SELinux contexts |
+//! | `tracers` | keeps a pause apart from a migration's stops |
+//! | `watched` | the sleeping threads that a freeze skips |
 
 pub(crate) mod partial_syscalls;
 pub(crate) mod restarted_timeouts;

@@ -4,15 +4,11 @@
 //! | --- | --- |
 //! | `ldt` | local descriptor tables |
 //! | `memory_barriers` | registrations for membarrier(2) |
-//! | `partial_syscalls` | system calls that the freeze interrupted after a partial transfer |
 //! | `posix_timers` | timers from timer_create(2) |
-//! | `restarted_timeouts` | timeouts that each pause would start again |
 //! | `robust_futexes` | robust futex lists |
 //! | [`seccomp`] | seccomp filters |
-//! | `security_labels` | AppArmor profiles and SELinux contexts |
 //! | `semaphore_undo` | adjustments of System V semaphores |
 //! | [`thread_settings`] | settings from prctl(2) and personality(2) |
-//! | `timed_syscalls` | interrupted system calls with a timeout |
 //! | `xstate` | floating-point and vector registers |
 
 pub(crate) mod ldt;

@@ -5,7 +5,6 @@
 //! | [`definition`] | derives a container's definition from its image and the user's options |
 //! | [`upgrade`] | prepares a new version |
 //! | [`added`] | adds, changes and removes a job's further containers, on the job's node |
-//! | [`select`] | commands for `JOB/NAME`, on the node that gets them |
 
 pub(crate) mod added;
 pub(crate) mod definition;

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | [`members`], [`ping`] | the cached list of nodes, and which of them respond |
 //! | [`cluster_file`] | `cluster.json`, from which a node finds its cluster again |
-//! | [`registry`], [`view`] | the local jobs and the phases of their runs; one in listings |
+//! | [`registry`], [`phase`], [`view`] | the local jobs and the phases of their runs; one in listings |
 //! | [`handle`] | the queue and the status of a job's driver |
 //! | [`description`], [`files`] | a job's definition, and the files in its directory |
 //! | [`locate`] | finds and lists jobs on any node |

@@ -9,7 +9,6 @@
 //! | `export`, `point` | sends volumes, from a copy of one point in time if their job runs |
 //! | `import`, `restore` | replace a volume's content for `migd volume import` and `migd restore` |
 //! | `incoming` | fills a new image or directory, and puts it in the volume's place in one step |
-//! | `replaced` | keeps the data from before an import |
 //! | [`leftovers`] | deletes what a crash has left of these |
 //! | `job_files`, `idle_root` | `migd cp`, and the files of a job that doesn't run |
 

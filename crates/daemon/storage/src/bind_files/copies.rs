@@ -16,6 +16,7 @@ use daemon_node::ids;
 use volumes::{CopyState, FileKind, Item, Location, Selection, Storage, StorageError};
 
 use super::at;
+use crate::bind_files::loan;
 use crate::paths::copy_tree;
 
 /// The extension of the file that makes a copy owed.
@@ -40,7 +41,7 @@ impl Name<'_> {
 
 /// The name of a new copy for the job with this ID.
 pub fn new_name(job: &str, bind: &Bind) -> String {
-    let suffix = if bind.is_volatile && !crate::bind_files::loan::is_writable(bind) { Location::VOLATILE } else { "" };
+    let suffix = if bind.is_volatile && !loan::is_writable(bind) { Location::VOLATILE } else { "" };
     format!("{job}-{}-{:012x}{:04x}{suffix}", bind.id, unix_ms(), ids::number() & 0xffff)
 }
 

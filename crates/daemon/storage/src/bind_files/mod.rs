@@ -11,6 +11,7 @@ use api::Bind;
 use volumes::transfer::Transfer;
 use volumes::{CopyState, Location, Mark, Selection, Side, Storage, StorageError};
 
+use crate::bind_files;
 use crate::bind_files::loan::{Fingerprint, Loan, is_writable};
 
 /// As [`absence`], from the file's lookup.
@@ -52,7 +53,7 @@ pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> StorageError + '_ {
 /// As [`Transfer::plan_copy`].
 pub(crate) fn plan(transfer: &mut Transfer, bind: &Bind, source: &Path, copy: &str) -> Result<(), StorageError> {
     let source = source.canonicalize().map_err(at(source))?;
-    match crate::bind_files::tree(bind, &source) {
+    match bind_files::tree(bind, &source) {
         (directory, Selection::Files(names)) if is_writable(bind) && bind.copy.is_none() => {
             let names = Vec::from_iter(names.iter().map(|name| name.as_slice()));
             let owner = loan::loan_owner(bind, new_loan(copy, &source));

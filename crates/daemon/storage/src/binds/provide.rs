@@ -9,8 +9,8 @@ use daemon_node::task::boxed;
 use tokio::task::JoinSet;
 
 use super::{others, spares, transfer, write_back};
-use crate::bind_files::copies;
 use crate::bind_files::loan::is_writable;
+use crate::bind_files::{self, copies};
 use crate::blocking;
 use crate::context::StorageContext;
 
@@ -154,8 +154,8 @@ async fn writable(node: &Arc<StorageContext>, need: Need<'_>, bind: &Bind) -> Re
     // A link that is changed later must not redirect the write-back.
     provided.path.clone_from(&provided.resolved);
     if provided.copy.is_some() {
-        let file = crate::bind_files::source(&node.volumes, &provided).unwrap_or_default();
-        crate::bind_files::lend(&mut provided, &file);
+        let file = bind_files::source(&node.volumes, &provided).unwrap_or_default();
+        bind_files::lend(&mut provided, &file);
     }
     Ok(provided)
 }

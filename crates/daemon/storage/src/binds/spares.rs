@@ -9,7 +9,7 @@ use api::{ApiError, Bind, ContainerFile, JobDefinition, JobStorage};
 use daemon_node::store::restart_record;
 use volumes::Storage;
 
-use crate::bind_files::copies;
+use crate::bind_files::{self, copies};
 use crate::blocking;
 use crate::context::StorageContext;
 
@@ -27,7 +27,7 @@ pub fn read(node: &Storage, storage: &JobStorage) -> Vec<ContainerFile> {
         .binds()
         .filter(|(mount, bind)| bind.is_file && mount.read_only && !bind.is_volatile && !bind.must_be_shared);
     let found = files.filter_map(|(mount, bind)| {
-        let source = crate::bind_files::source(node, bind).ok()?;
+        let source = bind_files::source(node, bind).ok()?;
         Some((source.metadata().ok()?, source, &mount.target))
     });
     let (mut found, mut bytes) = (Vec::from_iter(found), 0);

@@ -13,7 +13,7 @@ use volumes::transfer::Transfer;
 use volumes::{Storage, StorageError};
 
 use crate::bind_files::loan::is_writable;
-use crate::bind_files::{copies, plan};
+use crate::bind_files::{self, copies, plan};
 use crate::context::StorageContext;
 use crate::{blocking, connection};
 
@@ -110,7 +110,7 @@ pub async fn send(node: &Arc<StorageContext>, request: request::SendBind) -> Res
     }
     let (resolved, own) = (bind.resolved.clone(), bind.clone());
     let found = blocking(node, move |node| {
-        let source = crate::bind_files::source(&node.volumes, &own).ok().and_then(|source| source.canonicalize().ok());
+        let source = bind_files::source(&node.volumes, &own).ok().and_then(|source| source.canonicalize().ok());
         Ok((source, fingerprint.is_some() && copies::fingerprint(&node.volumes, &own) == fingerprint))
     });
     let source = match found.await? {

@@ -20,7 +20,7 @@ use super::crash::crash_point;
 use super::{others, transfer};
 use crate::bind_files::copies::{self, Name, OWED, Temporary, is_owed};
 use crate::bind_files::loan::{Fingerprint, Loan, is_writable, mark_owner};
-use crate::bind_files::{absence_in, at};
+use crate::bind_files::{self, absence_in, at};
 use crate::context::StorageContext;
 use crate::{blocking, staleness};
 
@@ -171,7 +171,7 @@ pub(crate) fn absence(storage: &Storage, path: &Path) -> Result<Option<Mark>, St
 
 /// Makes a copy owed, if it exists.
 pub(super) fn save(storage: &Storage, bind: &Bind) -> Result<(), StorageError> {
-    let (Some(name), Ok(file)) = (&bind.copy, crate::bind_files::source(storage, bind)) else { return Ok(()) };
+    let (Some(name), Ok(file)) = (&bind.copy, bind_files::source(storage, bind)) else { return Ok(()) };
     let path = storage.own_file(name, OWED)?;
     let saved = File::open(file).and_then(|file| file.sync_all()).and_then(|()| Ok(host::json::to_vec(bind)?));
     saved.and_then(|json| host::durable::replace(&path, &json)).map_err(at(&path))
@@ -213,7 +213,7 @@ async fn store(node: &Arc<StorageContext>, bind: Bind, local: Bind) -> Result<()
 /// The file operations of [`store`]. Returns the file beside the origin, if the content is saved there.
 pub(super) fn apply(storage: &Storage, bind: &Bind, local: &Bind) -> Result<Option<PathBuf>, StorageError> {
     let (origin, owner) = (PathBuf::from(&bind.resolved), mark_owner(bind));
-    let copy = crate::bind_files::source(storage, local)?;
+    let copy = bind_files::source(storage, local)?;
     if absence(storage, &origin)?.is_some_and(|mark| mark.owner == owner) {
         // In place, because other containers may have the file mounted.
         let overwrite = || {

@@ -221,3 +221,39 @@ fn load_types(elf: &mut aya_obj::Object) -> io::Result<OwnedFd> {
 fn mismatch(name: &str) -> io::Error {
     io::Error::other(format!("the eBPF object has no matching {name}"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bpf_loader;
+
+    /// Most of their users would fall back to something slower instead of failing.
+    #[test]
+    fn the_verifier_accepts_the_programs_that_need_no_recent_kernel() {
+        for loader in [
+            bpf_loader!("device_filter"),
+            bpf_loader!("failed_sends").set("errno", 1),
+            bpf_loader!("file_changes"),
+            bpf_loader!("kernel_memory"),
+            bpf_loader!("option_hook").set("options", [1, 2, 3, 4].map(|name| [6, name, 1, 9])),
+            bpf_loader!("syscall_counter"),
+        ] {
+            let object = loader.load().unwrap();
+            object.elf.programs.keys().for_each(|name| drop(object.program(name).unwrap()));
+        }
+    }
+
+    #[test]
+    fn a_name_or_size_that_differs_from_the_source_is_refused() {
+        let (loader, word) = (|| bpf_loader!("failed_sends"), Shared::<u64>::new().unwrap());
+        for wrong in [
+            loader().set("errno", 1_u8),
+            loader().set("other", 1),
+            loader().share("pids", &word),
+            loader().share("other", &word),
+            loader().fill("other", [(1, 1)]),
+        ] {
+            wrong.load().unwrap_err();
+        }
+    }
+}

@@ -14,9 +14,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 
-use checkpoint_model::image::descriptors::{
-    Kind, SocketFile, Unaccepted, UnixImage, UnixMessage, UnixName, UnixState,
-};
+use checkpoint_model::image::descriptors::{Kind, SocketFile, Unaccepted, UnixImage, UnixMessage, UnixName, UnixState};
 use checkpoint_model::obstacles::cause::{Cause, UnixAddress};
 use serde_bytes::ByteBuf;
 use sys::socket::diag::{self, Name, UnixSocket};

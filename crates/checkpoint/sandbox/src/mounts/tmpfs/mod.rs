@@ -1,8 +1,8 @@
 //! The job's own tmpfs mounts: `/dev/shm`, where shm_open(3) and sem_open(3) keep their files, and each
 //! [`crate::mounts::Mount::tmpfs`].
 //!
-//! Mapped and large files are transferred with the processes' memory ([`checkpoint_model::image::layout::ObjectKind::Shm`]), and the
-//! others are pre-copied by the module `early`. Both arrive in nameless files (`provisional`). The [`Entry`]s hold
+//! Mapped and large files are transferred with the processes' memory, and the
+//! others are pre-copied one by one. Both arrive in nameless files (`provisional`). The [`Entry`]s hold
 //! everything else: names, permissions, and contents that changed after pre-copy.
 
 pub mod entries;
