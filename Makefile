@@ -92,6 +92,12 @@ kubernetes-image: dist ## Build the Helm chart's image as the OCI archive target
 	$(CARGO) build --profile $(PACKAGE_PROFILE) -p migd-kubernetes
 	packaging/kubernetes-image $(TARGET_DIR)/$(PACKAGE_PROFILE:dev=debug) localhost/migd:$(PACKAGE_VERSION) $(PACKAGE_DIR)/migd-image.tar
 
+release: ## Build the package, a tar archive, the Kubernetes image and the chart from a clean commit, into target/package
+	@changes=$$(git status --porcelain) && [ -z "$$changes" ] || { echo "A release needs a clean commit. Commit or remove what git status shows." >&2; exit 1; }
+	@.ci/packages binutils etcd-server jq openssl
+	@$(MAKE) --no-print-directory helm build build-kubernetes
+	packaging/release $(dir $(MIGD)) $(PACKAGE_VERSION) $(PACKAGE_DIR)
+
 # Property tests get new seeds and more cases only in `make test-all` and `make soak`.
 check test unit: export PROPTEST_RNG_SEED ?= 1
 check test unit: export PROPTEST_CASES ?= 64
