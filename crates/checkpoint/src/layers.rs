@@ -5,9 +5,26 @@ pub mod container {}
 
 /// Dumps and restores a job's file descriptors (fds).
 pub mod descriptors {
+    #[doc(hidden)]
+    #[allow(deprecated)]
+    pub use crate::compat::renamed::{Tapes, stay_reasons};
+    pub use checkpoint_descriptors::job::{Job, Process, SyscallInjector};
+    pub use checkpoint_descriptors::{
+        EpollInfo, EpollPreview, Preview, Restorer, dump, obstacles, preview, required_files,
+    };
+    pub use checkpoint_model::image::descriptors::TreeDescriptors;
 
     /// The image format of fd tables and open files.
-    pub mod image {}
+    pub mod image {
+        pub use checkpoint_model::image::descriptors::{
+            ContentFile, ContentImage, CorkedImage, DatagramImage, EpollWatch, ExitedPidfd, ExitedProcFile,
+            InotifyWatch, Kind, LockImage, LoggerConnection, MembershipImage, MessageQueue, NamespaceFile, OpenFile,
+            Origin, PacketRing, PathImage, PathKind, PipeEnd, PipeImage, ProcessLock, QueueNotification, RemovedFile,
+            RemovedImage, RemovedKind, RingMapping, SignalTarget, Slot, SocketFile, SocketFileIdentity, SocketImage,
+            SocketOption, Table, TargetKind, TerminalFile, TimerImage, TreeDescriptors, Unaccepted, UnixImage,
+            UnixMessage, UnixName, UnixState,
+        };
+    }
 }
 
 /// The crate's error type.

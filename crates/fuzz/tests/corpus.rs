@@ -74,7 +74,7 @@ fn generate_seeds() {
     for (name, _) in fuzz::TARGETS {
         let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name);
         std::fs::create_dir_all(&directory).expect("it can be made");
-        let mut random = Random(0x1234_5678);
+        let mut random = Random(fastrand::Rng::with_seed(0x1234_5678));
         for index in 0..8u8 {
             let len = 40 + 40 * usize::from(index);
             let mut bytes: Vec<u8> = (0..len).map(|_| random.below(256) as u8).collect();

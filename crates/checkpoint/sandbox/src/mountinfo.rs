@@ -177,7 +177,6 @@ fn mounted_below<'a>(job: &'a [Line], path: &[u8], is_present: impl Fn(u32) -> b
 
 #[cfg(test)]
 mod tests {
-    use sys::mountinfo::Sharing;
 
     use super::*;
 

@@ -186,7 +186,7 @@ pub struct Timings {
 
 impl Job {
     pub fn start(argv: &[&str]) -> Result<Job, Box<dyn std::error::Error>> {
-        Job::start_in(Sandbox::create, argv)
+        Job::start_in(|spec| Sandbox::new(spec, &[], None), argv)
     }
 
     pub fn start_in(create: Create, argv: &[&str]) -> Result<Job, Box<dyn std::error::Error>> {
@@ -196,7 +196,7 @@ impl Job {
 
     /// Starts it in a sandbox of the caller's.
     pub fn spawn(mut sandbox: Sandbox, argv: &[&str]) -> Result<Job, Box<dyn std::error::Error>> {
-        let create = Sandbox::create;
+        let create = |spec| Sandbox::new(spec, &[], None);
         let (mut command, output) = command(argv)?;
         let (reader, input) = io::pipe()?;
         let reader = OwnedFd::from(reader);

@@ -120,7 +120,12 @@ fn numbers() -> Outcome {
     job.say("on")?;
     let before = job.line()?;
     ensure!(before.starts_with("True 1 ['ID:', '9000',"), "{before}");
-    for create in [Sandbox::create, Sandbox::create_as_on_linux_6_7, Sandbox::create_as_on_linux_6_7, Sandbox::create] {
+    for create in [
+        |spec| Sandbox::new(spec, &[], None),
+        Sandbox::create_as_on_linux_6_7,
+        Sandbox::create_as_on_linux_6_7,
+        |spec| Sandbox::new(spec, &[], None),
+    ] {
         job.create = create;
         job.migrate_and_abort(Precopy::None)?;
         job.migrate(Precopy::Rounds(1))?;

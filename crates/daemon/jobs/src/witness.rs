@@ -36,7 +36,6 @@ pub fn renew(node: &JobContext, from: String, term: Term) -> bool {
     with(node, |witness, now_ms| witness.handle_renewal(&from, term, now_ms))
 }
 
-///
 #[boxed]
 pub async fn run(node: Arc<JobContext>) -> Infallible {
     let (mut is_due, mut searched, mut cut_off) = (false, Instant::now(), None);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use api::{BalanceMode, BalanceReport, DecisionState, Initiator, MigrationRecord, Motive};
 use tests::Fixture;
 use tests::line::migd_on as migd;
-use tests::python::{assert_says, expect};
+use tests::python::assert_says;
 use tests::wait::eventually;
 
 fn report(fixture: &Fixture, line: &str) -> BalanceReport {

@@ -4,7 +4,6 @@ pub mod copies;
 pub(crate) mod loan;
 
 use std::io;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use api::Bind;

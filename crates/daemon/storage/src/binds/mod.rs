@@ -32,7 +32,6 @@ pub mod write_back;
 
 use std::collections::BTreeSet;
 use std::fs::Metadata;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use api::{ApiError, Bind, ErrorKind, NodeAddress};

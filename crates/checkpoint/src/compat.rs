@@ -2,13 +2,16 @@
 
 #![allow(deprecated)]
 
-pub(crate) mod descriptors;
-
 #[deprecated(note = "renamed to `MoveObstacle`")]
 pub type StayReason = checkpoint_model::obstacles::move_obstacle::MoveObstacle;
 
 /// Deprecated names within modules that still exist. Each of those modules re-exports its names from here.
 pub(crate) mod renamed {
+    #[deprecated(note = "renamed to `SyscallInjector`")]
+    pub use crate::descriptors::SyscallInjector as Tapes;
+    #[deprecated(note = "renamed to `obstacles`")]
+    pub use crate::descriptors::obstacles as stay_reasons;
+
     #[deprecated(note = "renamed to `QueuedData`")]
     pub type Waiting = checkpoint_model::image::terminals::QueuedData;
     #[deprecated(note = "renamed to `ThreadFsContext`")]
@@ -68,8 +71,8 @@ pub mod move_obstacle {
 
 #[deprecated(note = "moved to `namespaces::nested`")]
 pub mod nested {
+    pub use crate::namespaces::nested::*;
     pub use checkpoint_model::image::namespaces::MountOrigin as Shown;
-    pub use checkpoint_model::image::namespaces::*;
 }
 
 #[deprecated(note = "moved to `preflight::offer`")]
@@ -79,16 +82,16 @@ pub mod offer {
 
 #[deprecated(note = "moved to `files::tmpfs`")]
 pub mod shm {
+    pub use crate::files::tmpfs::*;
     pub use checkpoint_model::image::tmpfs::EntryKind as What;
-    pub use checkpoint_sandbox::mounts::tmpfs::*;
 }
 
 #[deprecated(note = "moved to `files::sparse`")]
 pub mod sparse {
-    pub use checkpoint_model::sparse::*;
+    pub use crate::files::sparse::*;
 }
 
 #[deprecated(note = "moved to `process::state::thread_settings`")]
 pub mod thread_settings {
-    pub use checkpoint_model::image::thread_settings::*;
+    pub use crate::process::state::thread_settings::*;
 }
