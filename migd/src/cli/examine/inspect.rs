@@ -201,8 +201,10 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
             let state = home.lost.as_ref().map_or(format!("{relayed} relayed"), |error| format!("lost: {error}"));
             line("home", &format!("node {node}, {state}"));
         }
-        if let Some(bytes) = take("memory_bytes").as_u64() {
-            line("memory", &size(bytes));
+        for (key, title) in [("memory_bytes", "memory"), ("socket_memory_bytes", "sockmem")] {
+            if let Some(bytes) = take(key).as_u64() {
+                line(title, &size(bytes));
+            }
         }
         if let Value::Object(counts) = take("sockets") {
             let counts: Vec<_> =
