@@ -69,7 +69,7 @@ pub mod memory {
     pub use checkpoint_model::ranges::{Span, SpanSet};
 }
 
-/// Namespaces that the job's programs created inside the [sandbox](crate::sandbox).
+/// Namespaces that the job's programs created inside the [sandbox].
 pub mod namespaces {
 
     /// Mount, PID and user namespaces that the job's programs created, as sandboxes, container runtimes and browsers do.
@@ -86,7 +86,7 @@ pub mod postcopy {
     pub use checkpoint_memory::postcopy::{PageRequest, PageStore, Pager, Priority, Progress, is_supported};
 }
 
-/// The namespaces that a job runs in, and the caller's interface to their [init](crate::init).
+/// The namespaces that a job runs in, and the caller's interface to their [init].
 pub mod sandbox {
     pub use checkpoint_model::clocks::ClockOffsets;
     pub use checkpoint_model::exit_status::ExitStatus;

@@ -6,7 +6,7 @@ use crate::bridge::DescriptorKeys;
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Observations {
-    /// See [`NetPlane::descriptor_keys`].
+    /// See [`crate::NetPlane::descriptor_keys`].
     pub keys: DescriptorKeys,
     /// The number of landlock_restrict_self(2) calls.
     pub landlock_calls: u64,

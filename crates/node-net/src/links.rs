@@ -72,7 +72,7 @@ pub struct Links {
 }
 
 impl Links {
-    /// Creates the job's TUN device and brings it up. The node's [sysctls](node_settings::apply) must already be set.
+    /// Creates the job's TUN device and brings it up. The node's [sysctls](crate::node_settings::apply) must already be set.
     /// No packets arrive before [`Links::add_routes`]. The MTU is the minimum of `packet_max` and the uplinks' MTUs.
     ///
     /// # Errors

@@ -10,7 +10,7 @@
 //! * [`image`], [`idle_acks`]: freeze and thaw;
 //! * [`precopied`], [`queues`]: pre-copy of idle sockets and of queued data;
 //! * [`exchange`], [`foreign_tcp`]: handoff to and from another TCP implementation;
-//! * [`socket`], [`ports`], [`clock`], [`rate_limit`], [`slab`], [`timer_queue`]: data structures.
+//! * [`socket`], [`ports`], [`clock`], [`rate_limit`], [`crate::slab`], [`crate::timer_queue`]: data structures.
 
 mod calls;
 mod clock;

@@ -86,7 +86,11 @@ impl Selector {
             Selector::Handshake(port, remote) => (3, port, remote),
             Selector::Rewritten(port, remote) => (4, port, remote),
         };
-        let key = Key { remote: remote.ip().into(), remote_port: remote.port().to_be(), local_port: port.to_be() };
+        let key = Key {
+            remote: remote.ip().to_canonical().into(),
+            remote_port: remote.port().to_be(),
+            local_port: port.to_be(),
+        };
         (kind, zerocopy::transmute!(key))
     }
 }

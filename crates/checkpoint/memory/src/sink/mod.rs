@@ -9,10 +9,10 @@ use checkpoint_model::image::layout::Layout;
 
 use crate::sink::reader::UnreadBatch;
 
-/// Some of a process's memory, or of a shared object's ([`SharedObject::sink_process`]).
+/// Some of a process's memory, or of a shared object's (`SharedObject::sink_process`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryChunk<'a> {
-    /// The job PID, or [`OBJECT_BASE`] plus the object's id.
+    /// The job PID, or `OBJECT_BASE` plus the object's id.
     pub process: u32,
     /// The page-aligned address, or the offset in a shared object.
     pub address: u64,
@@ -20,7 +20,7 @@ pub struct MemoryChunk<'a> {
     pub data: &'a [u8],
 }
 
-/// Receives the layouts and pages that the source reads. They must reach the target's [`Filler`] in the same order.
+/// Receives the layouts and pages that the source reads. They must reach the target's [`crate::Filler`] in the same order.
 pub trait MemorySink {
     /// Sends a new layout, to which the following chunks refer.
     ///
@@ -75,11 +75,11 @@ pub struct RoundStats {
     pub bytes: u64,
     /// Pages handed to the sink.
     pub pages: u64,
-    /// Bytes of private memory that are dirty at the end of the round. [`Tracker::dirty`] also counts shared memory.
+    /// Bytes of private memory that are dirty at the end of the round. [`crate::Tracker::dirty`] also counts shared memory.
     pub dirty_left: u64,
 }
 
-/// A measurement of a job's memory: see [`Tracker::sample`].
+/// A measurement of a job's memory: see [`crate::Tracker::sample`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Sample {
@@ -94,7 +94,7 @@ pub struct Sample {
     pub untracked: Untracked,
 }
 
-/// Memory that is read during the pause whether or not it has changed: see [`Tracker::untracked`].
+/// Memory that is read during the pause whether or not it has changed: see [`crate::Tracker::untracked`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Untracked {

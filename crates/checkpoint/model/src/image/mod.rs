@@ -29,7 +29,7 @@ use crate::image::tmpfs::TmpfsImage;
 
 /// The highest version of [`TreeImage`] that can be restored.
 pub const VERSION: u32 = 8;
-/// The version of an offer with security labels, or an image with an [`image_extension`], which earlier releases drop.
+/// The version of an offer with security labels, or an image with an `image_extension`, which earlier releases drop.
 pub const VERSION_EXTENDED: u32 = 8;
 /// The version of an offer whose files keep being copied until the restore. Earlier releases would map them too soon.
 pub const VERSION_COPIED_FILES: u32 = 7;

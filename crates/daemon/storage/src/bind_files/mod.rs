@@ -13,7 +13,7 @@ use volumes::{CopyState, Location, Mark, Selection, Side, Storage, StorageError}
 use crate::bind_files;
 use crate::bind_files::loan::{Fingerprint, Loan, is_writable};
 
-/// As [`absence`], from the file's lookup.
+/// As `absence`, from the file's lookup.
 pub(crate) fn absence_in(path: &Path, found: &volumes::Lookup) -> Option<Mark> {
     let ((depth, mark), status) = found.mark.clone().zip(found.status)?;
     let is_own = depth + 1 == path.components().count();

@@ -1,4 +1,4 @@
-//! The transfers of standby copies. The [`sender`] opens a [`link`] on the job's node, which the [`receiver`] serves on
+//! The transfers of standby copies. The [`sender`] opens a [`crate::standby_link`] on the job's node, which the [`receiver`] serves on
 //! the standby node. At a shutdown, the [`last_refresh`] needs no daemon.
 
 pub mod last_refresh;
