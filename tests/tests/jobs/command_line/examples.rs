@@ -26,6 +26,7 @@ const NOT_RUN: &[(&str, &str)] = &[
     ("migd logs web/php", "needs a job from a registry; the tests of containers have one"),
     ("migd image ", "needs a registry or an archive; the tests of containers have both"),
     ("migrate-store", "needs an etcd at the example's addresses"),
+    ("migd volume revert", "needs a node that returns after a failover; the tests of returning nodes have one"),
     ("--resolve", "needs a stuck migration, which `make faults` creates"),
     ("migd bench downtime", "takes minutes; `make scenarios` runs it"),
 ];
