@@ -109,9 +109,12 @@ pub(crate) async fn keep(node: &Arc<StorageContext>, volume: &VolumeRecord, run:
         detach(&node.volumes, &old, &new)
     })
     .await?;
-    // The node's registration may have come first.
-    if kept.directory().is_none() && records::find(&node.store, &kept.id).await?.is_none() {
-        records::put(&node.store, None, &kept).await?;
+    // The node's registration may enter the image at any moment.
+    if kept.directory().is_none()
+        && let Err(error) = records::put(&node.store, None, &kept).await
+        && records::find(&node.store, &kept.id).await?.is_none()
+    {
+        return Err(error);
     }
     tracing::warn!(volume = volume.name(), kept = kept.name(), "set aside the data of a superseded run");
     let job = match node.jobs.get(run) {
