@@ -81,10 +81,10 @@ pub use info::TcpInfo;
 pub use options::{Congestion, TcpOption, TcpOptions};
 pub use packet::{Checksum, Gso, Handled, PartialChecksum, RxPacket, TxPacket};
 pub use policy::{Device, Policy};
-pub use socket::{Reuse, Shutdown, SocketError, SocketId, State, Status, Urgent};
+pub use socket::{Direction, Reuse, Shutdown, SocketError, SocketId, State, Status, Urgent};
 pub use stack::{
-    CookieOffer, DelegatedConnection, Direction, DivertedPacket, ImageError, Party, PrecopiedSockets, Queue, QueueCopy,
-    QueueId, SocketCopy, Stack, StackImage,
+    CookieOffer, DelegatedConnection, DivertedPacket, ImageError, Party, PrecopiedSockets, Queue, QueueCopy, QueueId,
+    SocketCopy, Stack, StackImage,
 };
 pub use time::Instant;
 

@@ -1,7 +1,8 @@
 //! Builds a stack from [portable] sockets, and reads them from an image.
 
 use super::socket::{Kind, Socket};
-use super::{Direction, Flow, SocketCopy, Stack, StackImage};
+use super::{Flow, SocketCopy, Stack, StackImage};
+use crate::Direction;
 use crate::fragments::Fragments;
 use crate::tcp::connection::{Connection, Parameters, mss_of, path_mtu};
 use crate::tcp::half_open::HalfOpen;

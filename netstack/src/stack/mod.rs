@@ -59,7 +59,6 @@ pub use self::image::{ImageError, StackImage};
 pub use self::precopied::{PrecopiedSockets, SocketCopy};
 pub use self::queues::{Queue, QueueCopy, QueueId};
 pub use self::socket::Party;
-pub use crate::socket::Direction;
 
 /// The owner of a 4-tuple, to which its segments are delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
