@@ -90,11 +90,21 @@ impl Lab {
         to: &str,
         sockets: SocketPlacement,
     ) -> anyhow::Result<MigrationOutcome> {
+        self.outcome(job, from, to, api::MigrationOptions::with_sockets(sockets))
+    }
+
+    /// Requests a migration from the node `from`, and waits until it has ended.
+    pub(crate) fn outcome(
+        &self,
+        job: &str,
+        from: &str,
+        to: &str,
+        options: api::MigrationOptions,
+    ) -> anyhow::Result<MigrationOutcome> {
+        let request = request::Migrate::new(job.to_owned(), to.to_owned(), options);
         let client = Client::new(self.control(from));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
-            let request =
-                request::Migrate::new(job.to_owned(), to.to_owned(), api::MigrationOptions::with_sockets(sockets));
             let (_, mut events) = client.stream(&request).await?;
             loop {
                 match events.receive::<MigrationEvent>().await? {

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use api::{MigrationOptions, MigrationOutcome, TcpEngine};
 use serde::Serialize;
 
 use self::census::{Census, Count};
@@ -28,8 +29,12 @@ use crate::demo::redis::Connection;
 const JOB: &str = "redis";
 /// The job starts on the first.
 const NODES: [&str; 3] = ["B", "C", "A"];
+/// The job starts with the first.
+const ENGINES: [TcpEngine; 2] = [TcpEngine::User, TcpEngine::Kernel];
+/// Migrations until the job has the same node and the same engine again.
+const CYCLE: usize = NODES.len() * ENGINES.len();
 /// Migrations before the first census, so that caches and pools have filled.
-const WARM_UP: usize = 10 * NODES.len();
+const WARM_UP: usize = 5 * CYCLE;
 /// How long the nodes may take to release idle threads and connections.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Migrations between two lines of progress.
@@ -44,6 +49,9 @@ pub(super) struct Args {
     /// Stop earlier, after this many minutes
     #[arg(long, value_name = "N")]
     minutes: Option<u32>,
+    /// Switch between the two TCP engines in each migration
+    #[arg(long)]
+    alternate_engines: bool,
     /// Write the results to this JSON file, and as Markdown beside it
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
@@ -55,6 +63,7 @@ pub(super) struct Args {
 #[derive(Debug, Serialize)]
 struct Soak {
     migrations: usize,
+    alternate_engines: bool,
     seconds: f64,
     /// Verified responses on the connections that stayed open.
     requests: usize,
@@ -73,6 +82,7 @@ struct Soak {
 /// The migrations so far.
 struct Tour<'testbed> {
     testbed: &'testbed Testbed,
+    alternate_engines: bool,
     /// When each migration began.
     starts: Vec<Instant>,
 }
@@ -93,7 +103,7 @@ fn run(args: &Args) -> anyhow::Result<Soak> {
     let mut idle = client.run(|| Connection::open(address))?;
     idle.increment("idle")?;
     let stop = &AtomicBool::new(false);
-    let mut tour = Tour { testbed, starts: Vec::new() };
+    let mut tour = Tour { testbed, alternate_engines: args.alternate_engines, starts: Vec::new() };
     let mut failed = Vec::new();
     let (resources, [counted, swapped, connected]) = std::thread::scope(|scope| {
         let clients = clients::ALL.map(|requests| scope.spawn(move || client.run(|| Ok(requests(address, stop)))));
@@ -122,6 +132,7 @@ fn run(args: &Args) -> anyhow::Result<Soak> {
     let ms = |share| f64::from(quantile(&stalls_us, share)) / 1e3;
     Ok(Soak {
         migrations: stalls_us.len(),
+        alternate_engines: args.alternate_engines,
         seconds: starts.first().zip(starts.last()).map_or(0.0, |(first, last)| rounded((*last - *first).as_secs_f64())),
         requests: counted.len() + swapped.len(),
         new_connections: connected.len(),
@@ -151,10 +162,10 @@ impl Tour<'_> {
                 break;
             }
         }
-        // Return to the node of the first census.
+        // Return to the node and the engine of the first census.
         let measured = self.starts.len() + 1;
         self.migrate()?;
-        while !self.starts.len().is_multiple_of(NODES.len()) {
+        while !self.starts.len().is_multiple_of(CYCLE) {
             self.migrate()?;
         }
         self.starts.truncate(measured);
@@ -173,7 +184,12 @@ impl Tour<'_> {
         let number = self.starts.len();
         self.starts.push(Instant::now());
         let [from, to] = [number, number + 1].map(|index| NODES[index % NODES.len()]);
-        self.testbed.lab().move_job(JOB, from, to).map(drop).with_context(|| format!("migration {}", number + 1))
+        let mut options = MigrationOptions::default();
+        options.tcp = self.alternate_engines.then_some(ENGINES[(number + 1) % ENGINES.len()]);
+        let migration = format!("migration {} from {from} to {to}", number + 1);
+        let outcome = self.testbed.lab().outcome(JOB, from, to, options).context(migration.clone())?;
+        ensure!(matches!(outcome, MigrationOutcome::Moved(_)), "{migration} ended with {outcome:?}");
+        Ok(())
     }
 
     fn census(&self) -> anyhow::Result<Census> {
