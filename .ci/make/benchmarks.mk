@@ -22,11 +22,38 @@ unexport MIGD_CRIU
 endif
 
 # Runs the command that follows, and puts its results into the data set and the manual.
-RECORD = docs/benchmarks/update --output $(TARGET_DIR)/$@ --record $(@:bench-links=scenarios) --
+RECORD = docs/benchmarks/update $(if $(RESUME),--resume) --output $(TARGET_DIR)/$@ --record $(@:bench-links=scenarios) --
+
+# The rows of the benchmark page. Each is a step of its own, so that an interruption loses little.
+PUBLISHED_SCENARIOS := write-random rewrite-random rewrite-random-1g post-copy redis jvm-1g postgresql mariadb
+PUBLISHED_LINKS := memory-data-center memory-continent memory-lossy volume-continent redis-distant slow-downloads slow-uploads
+PUBLISHED_COMPARISON := --rounds 7 --stacks migd,migd-kernel,pasta,bridge,migd-moved,home-routed \
+	--tests bulk-send,bulk-receive,rr,redis-benchmark,connect,redis-connect
+STEP = $(MAKE) --no-print-directory PUBLISH=1 RESUME=1
+
+figures: ## Record all figures of the benchmark page and the README at a clean commit, resuming after those that it has (needs root, hours)
+	$(STEP) results bench-active bench-active-kernel
+	$(STEP) compare COMPARE_OPTIONS='$(PUBLISHED_COMPARISON)'
+	for name in $(PUBLISHED_SCENARIOS); do $(STEP) scenarios SCENARIOS=$$name SCENARIO_OPTIONS='--rounds 5 --without-criu' || exit; done
+	for name in $(PUBLISHED_LINKS); do $(STEP) bench-links LINKS=$$name LINK_OPTIONS='--rounds 3' || exit; done
+	$(STEP) bench-volumes bench-standby bench-kubernetes bench-nodes simulation soak-migrations
 
 bench: build bench-packages ## Measure throughput, latency and connections against the kernel's TCP (needs root)
 	$(MIGD) bench throughput
 	$(MIGD) bench rr
+
+active-points = $(foreach point,$(1),--point $(point),active=1 --point $(point),active=100)
+MANY_CONNECTIONS := 1,0,10000
+MANY_TASKS := 1,0,1,threads=2000 1,0,1,processes=50
+
+bench-active: build
+	$(if $(PUBLISH),$(RECORD)) $(MIGD) bench downtime --without-criu --rounds 5 $(call active-points,$(MANY_CONNECTIONS) $(MANY_TASKS))
+
+bench-active-kernel: build
+	$(if $(PUBLISH),$(RECORD)) $(MIGD) bench downtime --without-criu --rounds 5 --tcp kernel $(call active-points,$(MANY_CONNECTIONS))
+
+bench-nodes: build test-packages
+	MIGD_BINARY=$(MIGD) $(if $(PUBLISH),$(RECORD)) $(LIVE) many_nodes --ignored=only bench_
 
 bench-flood: build
 	$(MIGD) bench flood
@@ -55,7 +82,7 @@ scenarios: build test-packages
 	$(RECORD) $(MIGD) bench downtime --scenario $(SCENARIOS) $(WITH_BASELINE) $(SCENARIO_OPTIONS)
 
 soak-migrations: build demo-packages
-	$(RECORD) $(MIGD) bench soak --migrations $(MIGRATIONS)
+	$(RECORD) $(MIGD) bench soak --alternate-engines --migrations $(MIGRATIONS)
 
 simulation: build
 	$(RECORD) $(MIGD) bench simulation

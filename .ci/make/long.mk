@@ -177,13 +177,13 @@ measure-allocation: test-packages ## Measure address allocation, from a leased b
 
 bench-volumes: build ## Migrate a volume of 2 GB in 100,000 files, against rsync (needs root, five minutes; ROUNDS=N)
 	@.ci/packages rsync python3 e2fsprogs
-	MIGD_BINARY=$(MIGD) $(LIVE) volume_speed --ignored=only
+	MIGD_BINARY=$(MIGD) $(if $(PUBLISH),$(RECORD)) $(LIVE) volume_speed --ignored=only
 
 bench-standby: build test-packages ## Measure standby copies of 10 GB in 100,000 files, and of PostgreSQL under pgbench (needs root, 15 minutes; FILES=N)
-	MIGD_BINARY=$(MIGD) $(LIVE) standby --ignored=only --threads=1 bench_
+	MIGD_BINARY=$(MIGD) $(if $(PUBLISH),$(RECORD)) $(LIVE) standby --ignored=only --threads=1 bench_
 
 bench-kubernetes: build build-kubernetes ## Measure pod starts, client stall, memory and a drain of 30 pods (needs root)
-	MIGD_BINARY=$(MIGD) $(LIVE) kubernetes --ignored=only bench_
+	MIGD_BINARY=$(MIGD) $(if $(PUBLISH),$(RECORD)) $(LIVE) kubernetes --ignored=only bench_
 
 bench-memory: ## Measure how fast memory is tracked and copied (needs root)
 	$(CARGO) test --release --package checkpoint --test checkpoint -- --ignored --nocapture memory::bench_

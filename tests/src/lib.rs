@@ -6,6 +6,7 @@
 pub mod cases;
 pub mod counter;
 pub mod datagrams;
+pub mod figures;
 pub mod fixture;
 pub mod image;
 pub mod iperf;

@@ -5,6 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use lab::{Network, Spec};
+use tests::figures::sample;
 use tests::fixture::{binary, text};
 use tests::wait::wait_until;
 use tests::{Fixture, Setup};
@@ -86,6 +87,11 @@ fn measure(nodes: usize, jobs: usize) -> [f64; 2] {
         [("median", median), ("worst", worst), ("store's node", costs[0])]
     {
         println!("{name:<14}{cpu:>8.2}{memory:>12.1}{traffic:>14.1}{connections:>13}");
+    }
+    for (daemon, costs) in [("Median daemon of", median), ("Serving the store to", costs[0])] {
+        for (title, value) in ["CPU, %", "resident memory, MB", "traffic, kB/s"].into_iter().zip(costs) {
+            sample(&format!("{daemon} {nodes}: {title}"), value);
+        }
     }
     assert_eq!(fixture.lab.jobs(&names[1]).expect("a list").len(), jobs);
     [median[2], worst[2]]

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use tests::figures::sample;
 use tests::fixture::text;
 use tests::kubernetes::Cluster;
 use tests::wait::eventually;
@@ -179,11 +180,6 @@ fn stall(cluster: &Cluster, server: SocketAddr, action: impl FnOnce()) -> Durati
     })
 }
 
-fn show(what: &str, mut times: Vec<Duration>) {
-    times.sort();
-    println!("{what}: median {:.1?} of {times:.1?}", times[times.len() / 2]);
-}
-
 /// The sum of `Pss` of a host's processes that match a pattern, in MB.
 fn memory_mb(cluster: &Cluster, host: &str, pattern: &str) -> f64 {
     let script = format!(
@@ -204,18 +200,17 @@ fn bench_costs_of_the_runtime() {
         let began = Instant::now();
         cluster.apply(&redis(&name, runtime));
         cluster.wait_until_ready(&format!("pod/{name}"));
-        began.elapsed()
+        began.elapsed().as_secs_f64()
     };
-    let starts =
-        (0..ROUNDS).map(|it| (start(format!("runc-{it}"), ""), start(format!("migd-{it}"), "runtimeClassName: migd,")));
-    let (runc, migd) = starts.unzip();
-    show("start with runc", runc);
-    show("start with migd", migd);
+    for round in 0..ROUNDS {
+        sample("Until a pod is ready with runc, s", start(format!("runc-{round}"), ""));
+        sample("The same with migd, s", start(format!("migd-{round}"), "runtimeClassName: migd,"));
+    }
 
     let pod = cluster.get(&["pod/migd-0"]);
     let server = SocketAddr::new(pod["status"]["podIP"].as_str().unwrap().parse().unwrap(), 6379);
     let job = format!("pod-{}", pod["metadata"]["uid"].as_str().unwrap());
-    let stalls = (0..ROUNDS).map(|round| {
+    for round in 0..ROUNDS {
         let node = cluster.get(&["pod/migd-0"])["spec"]["nodeName"].as_str().unwrap().to_owned();
         let by_controller = stall(&cluster, server, || {
             let kind = "apiVersion: migd.internal/v1alpha1, kind: PodMigration";
@@ -231,11 +226,9 @@ fn bench_costs_of_the_runtime() {
         let other = if node == "a" { "b" } else { "a" };
         let by_command = stall(&cluster, server, || drop(cluster.sh("a", &format!("migd move {job} {node}"))));
         cluster.sh("a", &format!("migd move {job} {other}"));
-        (by_controller, by_command)
-    });
-    let (by_controller, by_command) = stalls.unzip();
-    show("client stall with a PodMigration", by_controller);
-    show("client stall with migd move", by_command);
+        sample("Client stall with a PodMigration, ms", by_controller.as_secs_f64() * 1e3);
+        sample("Client stall of the same pod with `migd move`, ms", by_command.as_secs_f64() * 1e3);
+    }
     cluster.kubectl(&["delete", "pods,podmigrations", "--all"]);
 
     cluster.kubectl(&["cordon", "b"]);
@@ -246,12 +239,12 @@ fn bench_costs_of_the_runtime() {
           template: {{metadata: {{labels: {{app: small}}}}, spec: {{runtimeClassName: migd, containers: [{{name: redis, image: 'localhost/redis:1'}}]}}}}}}}}"
     ));
     cluster.wait_until_ready("deployment/small");
-    println!("memory for each pod: {:.1} MB", (own() - idle_mb) / PODS as f64);
+    sample("Added memory per pod, MB", (own() - idle_mb) / PODS as f64);
     cluster.kubectl(&["uncordon", "b"]);
     let began = Instant::now();
     cluster.drain("a");
-    println!("drain of {PODS} pods with tokens: {:.0?}", began.elapsed());
-    println!("memory of the controllers: {:.1} MB", memory_mb(&cluster, "b", "^migd-kubernetes controller"));
+    sample(&format!("Drain of {PODS} pods, s"), began.elapsed().as_secs_f64());
+    sample("Memory of both controller replicas, MB", memory_mb(&cluster, "b", "^migd-kubernetes controller"));
     let phases =
         cluster.kubectl(&["get", "events", "--field-selector=involvedObject.kind=PodMigration", "--output=json"]);
     let phases: serde_json::Value = serde_json::from_str(&phases).unwrap();
@@ -277,6 +270,8 @@ fn bench_costs_of_the_runtime() {
     for program in ["controller", "agent"] {
         let peaks =
             format!("for pid in $(pgrep -f '^migd-kubernetes {program}'); do grep VmHWM /proc/$pid/status; done");
-        println!("peak of each {program} with 5,000 other pods: {:?}", cluster.sh("b", &peaks));
+        for kib in cluster.sh("b", &peaks).split_whitespace().filter_map(|word| word.parse::<f64>().ok()) {
+            sample(&format!("Peak memory of each {program} with 5,000 other pods, MB"), kib * 1024.0 / 1e6);
+        }
     }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use api::{StandbyStatus, unix_ms};
 use lab::Shaping;
 use serde_json::Value;
+use tests::figures::{peak_memory_mb, sample};
 use tests::fixture::binary;
 use tests::line::migd;
 use tests::python::{Python, assert_says};
@@ -223,11 +224,6 @@ fn a_failing_standby_is_reported_and_recovers() {
     assert_eq!(job.run("os.path.getsize('/srv/data/large')"), "50000000");
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
-}
-
 /// `FILES` files of 100 kB, of which 100 change before each refresh.
 #[test]
 #[ignore = "benchmark: make bench-standby"]
@@ -242,7 +238,9 @@ fn bench_a_large_volume() {
         took_ms
     };
     let job = Python::start(&fixture, "A", "plain", &[]);
-    println!("drains without a volume: {:.0?} ms", ["A", "B", "A", "B", "A"].map(drain));
+    for node in ["A", "B", "A", "B", "A"] {
+        sample("Drain of a job without a volume, ms", drain(node));
+    }
     job.kill(&fixture);
 
     let mut job = Python::start(&fixture, "A", "job", &["-v", "data:/srv/data"]);
@@ -256,7 +254,7 @@ fn bench_a_large_volume() {
         assert_eq!(status(&fixture).error, None);
         std::thread::sleep(Duration::from_secs(2));
     }
-    println!("first copy: {:?}", begun.elapsed());
+    sample("First copy, s", begun.elapsed().as_secs_f64());
     let read_bytes = || {
         let io = std::fs::read_to_string(format!("/proc/{}/io", fixture.daemon("A"))).unwrap();
         io.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse::<u64>().ok()).unwrap()
@@ -265,19 +263,21 @@ fn bench_a_large_volume() {
         let before = read_bytes();
         job.run(&format!("for n in range({round}, {files}, {files} // 100): write(n)"));
         let StandbyStatus { pause_us, sent_bytes, .. } = await_refresh(&fixture, "B");
-        println!("refresh: paused {pause_us} us, sent {sent_bytes} bytes, read {} bytes", read_bytes() - before);
+        sample("Refresh: pause, ms", pause_us as f64 / 1e3);
+        sample("Refresh: read, MB", (read_bytes() - before) as f64 / 1e6);
+        sample("Refresh: sent, MB", sent_bytes as f64 / 1e6);
     }
-    for (from, to) in [("A", "B"), ("B", "A"), ("A", "B")] {
+    for from in ["A", "B", "A"] {
         let (took_ms, begun) = (drain(from), Instant::now());
         // The reverse link first compares both copies.
         while status(&fixture).node.as_deref() != Some(from) || status(&fixture).sent_bytes == 0 {
             std::thread::sleep(Duration::from_secs(2));
         }
-        println!("drain to the standby on {to}: {took_ms:.0} ms; the roles have swapped after {:?}", begun.elapsed());
+        sample("Drain to the standby, ms", took_ms);
+        sample("Until the former node has a standby copy, s", begun.elapsed().as_secs_f64());
     }
     for node in ["A", "B"] {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", fixture.daemon(node))).unwrap();
-        println!("daemon {node}: {}", status.lines().find(|line| line.starts_with("VmHWM")).unwrap());
+        sample("A daemon's peak memory after three drains, MB", peak_memory_mb(fixture.daemon(node)));
     }
 }
 
@@ -317,7 +317,7 @@ fn bench_postgresql() {
         let report = postgresql::run(&fixture, address, &["pgbench", "-n", "-c4", "-T20"]);
         report.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse::<f64>().ok()).unwrap()
     };
-    let ratios = (0..rounds).map(|_| {
+    for _ in 0..rounds {
         let without = rate();
         migd(&fixture, "update --standby B --standby-interval 5s job", 0);
         await_refresh(&fixture, "B");
@@ -326,7 +326,6 @@ fn bench_postgresql() {
         println!(
             "{without:.0} tps without, {with:.0} with; a refresh paused {pause_us} us and sent {sent_bytes} bytes"
         );
-        with / without
-    });
-    println!("median ratio: {:.3}", median(ratios.collect()));
+        sample("pgbench with a standby copy, ratio to without", with / without);
+    }
 }

@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use serde_json::Value;
 use tests::Fixture;
+use tests::figures::{peak_memory_mb, sample};
 use tests::python::Python;
 
 const FILES: u64 = 100_000;
@@ -54,14 +55,7 @@ fn pid_of(job: &mut Python) -> u32 {
     pids.find(is_inside).expect("the job runs")
 }
 
-fn peak_memory_mb(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the daemon runs");
-    let kib =
-        status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-    kib.expect("a process with memory") * 1024 / 1_000_000
-}
-
-fn measure(volume: &str) {
+fn measure(kind: &str, volume: &str) {
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "job", &["-v", volume]);
     job.run(&format!(
@@ -89,24 +83,24 @@ fn measure(volume: &str) {
     let expected = digests(&mut job);
     let back = migrate(&fixture, "B", "A");
     assert_eq!(digests(&mut job), expected);
-    println!(
-        "{volume:<15} {rsync_seconds:>7.1} {:>8.1} {:>6.2} {:>12.0} {:>9.1} {:>7.2} {:>12.0} {:>10}",
-        first.seconds,
-        first.seconds / rsync_seconds,
-        first.downtime_ms,
-        back.seconds,
-        back.sent_bytes as f64 * 100.0 / (FILES * FILE_BYTES) as f64,
-        back.downtime_ms,
-        peak_memory_mb(fixture.daemon("A")).max(peak_memory_mb(fixture.daemon("B"))),
-    );
+    for (title, value) in [
+        ("`rsync -a` and `sync`, s", rsync_seconds),
+        ("first migration, s", first.seconds),
+        ("its downtime, ms", first.downtime_ms),
+        ("return after rewriting 1% of the files, s", back.seconds),
+        ("downtime of the return, ms", back.downtime_ms),
+        ("share sent in the return, %", back.sent_bytes as f64 * 100.0 / (FILES * FILE_BYTES) as f64),
+    ] {
+        sample(&format!("{kind}: {title}"), value);
+    }
+    sample("A daemon's peak memory, MB", peak_memory_mb(fixture.daemon("A")).max(peak_memory_mb(fixture.daemon("B"))));
 }
 
 #[test]
 #[ignore = "benchmark: make bench-volumes"]
 fn bench_many_small_files() {
     let rounds = std::env::var("ROUNDS").map_or(ROUNDS, |rounds| rounds.parse().expect("ROUNDS is a number"));
-    println!("volume          rsync s   move s  ratio  downtime ms  return s  sent %  downtime ms  daemon MB");
-    for volume in ["/srv/data", "data:/srv/data"].repeat(rounds) {
-        measure(volume);
+    for (kind, volume) in [("Directory", "/srv/data"), ("Managed volume", "data:/srv/data")].repeat(rounds) {
+        measure(kind, volume);
     }
 }
