@@ -9,6 +9,7 @@ use super::{KERNEL, USER, assert_engine, inspect, migd, refused};
 const FAILED: i32 = 1;
 const REFUSED: i32 = 3;
 
+#[track_caller]
 fn reconnect(fixture: &Fixture, engine: &str) -> Python {
     let mut job = Python::connect(fixture, "A", "job");
     assert_engine(fixture, &mut job, engine);
@@ -76,6 +77,12 @@ fn a_switch_outlasts_the_node() {
     migd(&fixture, "move job A --tcp user");
     migd(&fixture, "move job B --tcp kernel");
     reconnect(&fixture, KERNEL);
+
+    migd(&fixture, "move job A --tcp user");
+    // An update returns only when the store has the definition, which now has the other engine.
+    migd(&fixture, "update --restart=unless-stopped job");
+    migd(&fixture, "move job B --tcp kernel");
+    // At once: the switch must be in the store when the command returns.
     fixture.lab.kill_daemon("B").unwrap();
     tests::processes::kill_all_in(&fixture.lab.namespace("B").unwrap());
     wait_until("node B is forgotten", || tests::stored::succeeds(&fixture, "A", &["node", "forget", "B"]));

@@ -35,7 +35,8 @@ fn addresses(fixture: &Fixture, job: &str, port: u16) -> [SocketAddr; 2] {
 /// Checks the engine that the job called `job` is said to have, and the one that serves the test's connection to it.
 #[track_caller]
 fn assert_engine(fixture: &Fixture, job: &mut Python, engine: &str) {
-    assert_eq!(inspect(fixture, "job")["tcp"], engine);
+    let entry = inspect(fixture, "job");
+    assert_eq!(entry["tcp"], engine, "{entry}");
     let connections = job.run("os.popen('ss -Htn state established').read()");
     assert_eq!(connections.contains(&fixture.client_address().to_string()), engine == KERNEL, "ss: {connections}");
 }

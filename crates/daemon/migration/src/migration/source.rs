@@ -166,13 +166,16 @@ pub async fn depart(
             events: &events,
         };
         let last_event = |outcome: Result<_, _>| outcome.map_or_else(MigrationEvent::Failed, MigrationEvent::Done);
+        let mut switched_to = None;
         let end = match to {
             Destination::Node(target, options) => {
+                let switch = options.tcp.filter(|engine| *engine != local.tcp_engine());
                 let recording = Recording::start(&node.monitor, &local, &target.name, &options);
                 let end = last_event(migration.move_to_node(&options, recording.record()).await);
                 recording.finish(&node.monitor, &end).await;
                 if matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_))) {
                     returns::note_migration(&node.store, local.id(), &target.name, &options.initiator).await;
+                    switched_to = switch;
                 }
                 end
             }
@@ -187,6 +190,12 @@ pub async fn depart(
             }
         };
         drop(departure);
+        let id = local.handle.description().id;
+        if let Some(engine) = switched_to
+            && let Some(warning) = tcp_engine::await_record(&node.store, &id, &migration.target.name, engine).await
+        {
+            migration.report(MigrationEvent::progress("commit", None, 0, None).with_notes(vec![warning]));
+        }
         // The client may have disconnected.
         let _ = events.send(end);
     });

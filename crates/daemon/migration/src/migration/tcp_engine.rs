@@ -3,17 +3,44 @@
 //! Both engines write and read the same image, so a switch changes only the definition that the target is offered. The
 //! source's definition stays as it is, and so an abort has nothing to undo.
 
+use std::time::Duration;
+
 use api::{JobDefinition, MigrationCheck, MigrationOptions, Obstacle, SocketPlacement, Survey, TcpEngine};
-use cluster_addr::JobRecord;
+use cluster_addr::{JobId, JobRecord};
 use daemon_node::node::registry::LocalJob;
 use daemon_node::obstacles::{NO_KERNEL_TCP, Participants, Reason};
 use daemon_node::peer::{Feature, Features};
+use daemon_node::store::handle::Store;
+use daemon_node::store::stored_definition::StoredDefinition;
+
+/// How long the target may take to enter a switch in the store.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
+const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The definition that a job has after its migration.
 pub fn on_target(job: &LocalJob, options: &MigrationOptions) -> Option<JobDefinition> {
     let mut definition = job.definition()?;
     definition.tcp = options.tcp.or(definition.tcp);
     Some(definition)
+}
+
+/// Waits until the loss of the target can't undo a switch, and returns a warning if that takes too long.
+///
+/// The commit changes only the job's owner. The target stores the definition a moment after the job has resumed.
+pub async fn await_record(store: &Store, job: &JobId, target: &str, engine: TcpEngine) -> Option<String> {
+    let is_settled =
+        |stored: Option<StoredDefinition>| stored.is_none_or(|it| !it.is_whole || it.definition.tcp_engine() == engine);
+    let recorded = async {
+        while !StoredDefinition::read(store, job).await.is_ok_and(is_settled) {
+            tokio::time::sleep(RECORD_POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(RECORD_TIMEOUT, recorded).await.err().map(|_| {
+        format!(
+            "the cluster store lacks the switch to --tcp {engine} so far, and the loss of node {target} would undo it; \
+             check the store with `migd doctor`"
+        )
+    })
 }
 
 /// Adds the obstacles and the warning that only a switch of engines has.
