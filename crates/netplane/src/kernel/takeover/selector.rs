@@ -104,13 +104,67 @@ impl Selector {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{TcpListener, TcpStream};
+    use std::net::{IpAddr, TcpListener, TcpStream};
     use std::os::fd::AsFd;
 
     use sys::net::ebpf::run_on_frame;
 
     use super::*;
     use crate::samples::*;
+
+    /// The `SO_COOKIE` of the listener that gets a connection, or `None` if it is refused.
+    fn select(selector: &Selector, client: SocketAddr, server: SocketAddr) -> Option<u64> {
+        const SK_PASS: i32 = 1;
+        let both_versions = |address| match address {
+            IpAddr::V4(v4) => [&v4.octets()[..], &[0; 16]].concat(),
+            IpAddr::V6(v6) => [&[0; 4][..], &v6.octets()].concat(),
+        };
+        let family = if server.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+        // `struct bpf_sk_lookup`, which begins with the cookie and ends with padding.
+        let mut request = [
+            [0, 0, family, libc::IPPROTO_TCP].as_bytes(),
+            &both_versions(client.ip()),
+            [client.port().to_be(), 0].as_bytes(),
+            &both_versions(server.ip()),
+            [u32::from(server.port()), 0, 0].as_bytes(),
+        ]
+        .concat();
+        let verdict = selector.object.run_socket_lookup("select_listener", &mut request).unwrap();
+        (verdict == SK_PASS).then(|| u64::read_from_prefix(&request).unwrap().0)
+    }
+
+    #[test]
+    fn a_client_gets_the_first_listening_party_that_it_prefers() {
+        sys::namespaces::unshare(sys::namespaces::Namespaces::NETWORK).expect("this test needs root");
+        for (v6, any) in [(false, IpAddr::from([0; 4])), (true, IpAddr::from([0_u16; 8]))] {
+            let (selector, server) = (Selector::new().unwrap(), own(v6));
+            let listen = |party, address, lane| {
+                let listener = TcpListener::bind((any, 0)).unwrap();
+                let key = keys(party, SocketAddr::new(address, server.port())).nth(lane).unwrap();
+                selector.insert(&key, listener.as_fd()).unwrap();
+                (Some(rustix::net::sockopt::socket_cookie(&listener).unwrap()), listener)
+            };
+            let from = |address, port| select(&selector, SocketAddr::new(address, port), server);
+            let (outside, inside) = (peer(1, v6).ip(), server.ip());
+            selector.parties.clients[4000].store(number(Old), SeqCst);
+            selector.parties.clients[4002].store(number(New), SeqCst);
+            let choices = || [from(outside, 4002), from(inside, 4000), from(inside, 4002)];
+
+            assert_eq!(choices(), [None; 3]);
+            let (old, old_listener) = listen(Old, any, 0);
+            assert_eq!(choices(), [old, old, None]);
+            let (new, _listener) = listen(New, any, 0);
+            assert_eq!(choices(), [old, old, new]);
+            selector.switch();
+            assert_eq!(choices(), [new, old, new]);
+            drop(old_listener);
+            assert_eq!(choices(), [new; 3]);
+
+            // An exact address precedes the wildcard, and its lanes share the clients.
+            let [first, second] = [0, 1].map(|lane| listen(New, server.ip(), lane));
+            assert_eq!([4000, 4002, 4004].map(|port| from(outside, port)), [first.0, second.0, first.0]);
+        }
+    }
 
     #[test]
     fn only_a_syn_with_a_party_passes_and_is_recorded() {

@@ -158,6 +158,12 @@ impl Object {
         self.program(name)?.attach_to_socket_lookup()
     }
 
+    /// For tests: runs an `sk_lookup` program on a `struct bpf_sk_lookup`, and returns its verdict.
+    #[doc(hidden)]
+    pub fn run_socket_lookup(&self, name: &str, request: &mut [u8]) -> io::Result<i32> {
+        self.program(name)?.run_on_context(request)
+    }
+
     /// Opens a map for changes.
     pub fn map<const N: usize>(&self, name: &str) -> io::Result<Map<N>> {
         self.raw_map(name).map(Map)

@@ -166,6 +166,14 @@ impl Program {
         unsafe { call(BPF_PROG_TEST_RUN, &mut run) }.map(|_| run.result)
     }
 
+    /// Runs a program that takes no packet, and lets it change its context.
+    pub fn run_on_context(&self, context: &mut [u8]) -> io::Result<i32> {
+        let (context_len, context) = ([context.len() as u32; 2], [address(context.as_mut_ptr()); 2]);
+        let mut run = Run { program: number(&self.0), context, context_len, ..Run::default() };
+        // SAFETY: the kernel reads and writes within the context's length.
+        unsafe { call(BPF_PROG_TEST_RUN, &mut run) }.map(|_| run.result)
+    }
+
     /// Starts an iterator, and returns its output. Iterators over tasks visit only `process`, unless that is 0.
     pub fn iterate(&self, process: i32) -> io::Result<File> {
         // `union bpf_iter_link_info`
