@@ -125,7 +125,7 @@ async fn open(node: &Arc<JobContext>, job: &Located, id: &str, request: &ExecReq
         return Err(ApiError::new(ErrorKind::Conflict, message).hint(hint));
     }
     let ask = request::Exec { id: id.to_owned(), request: request.clone() };
-    let reply = peer.request_without_timeout(ask).await.map_err(|error| {
+    let reply = peer.request(ask).await.map_err(|error| {
         unanswered(request, format!("the connection to node {}, which has job {}, broke: {error}", job.node, job.name))
     });
     let reply = Result::from(reply?)?;

@@ -1,25 +1,23 @@
 //! The target daemon's side of a file transfer.
 
 use std::io;
-use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, Reply};
+use api::{ApiError, ErrorKind};
 use cluster_addr::VolumeRecord;
 use daemon_node::node::Node;
 use daemon_node::node::registry::Phase;
-use daemon_node::node::shim_link::Link;
 use daemon_node::obstacles::quoted;
 use daemon_node::peer::PeerStream;
-use daemon_node::peer::protocol::{self, Arriving};
+use daemon_node::peer::protocol::Arriving;
 use daemon_node::task::boxed;
-use identity::LinkEnd;
 use lifecycle::copies::Refusal;
 use tokio::time::Instant;
 use volumes::transfer::Undecided;
 
+use crate::connection::accept;
 use crate::context::StorageContext;
 use crate::own_copy::{self, Scan};
 use crate::{blocking, copies, inventory};
@@ -88,7 +86,7 @@ pub(crate) async fn judge(
 /// Records the lineage of the data that a copy is about to get.
 ///
 /// # Errors
-/// If that panics.
+/// If the copy can't be read or marked.
 pub(crate) async fn expect(node: &Arc<StorageContext>, volume: &VolumeRecord) -> Result<(), ApiError> {
     let volume = volume.clone();
     blocking(node, move |node| {
@@ -145,18 +143,6 @@ pub async fn take_from_earlier_release(stream: PeerStream) -> io::Result<()> {
     let link = accept(stream).await?;
     let taken = tokio::task::spawn_blocking(move || volumes::receive(link, Path::new("/"))).await;
     taken.map_err(io::Error::other)?.map_err(io::Error::other)
-}
-
-/// Confirms a request that dedicates its connection to files, and returns that connection in blocking mode.
-///
-/// # Errors
-/// If the stream fails.
-pub(crate) async fn accept(mut stream: PeerStream) -> io::Result<identity::Link<TcpStream>> {
-    protocol::write(&mut stream, &Reply::Ok(())).await?;
-    let (socket, key) = Link::of(&stream)?.into_parts();
-    drop(stream);
-    socket.set_nonblocking(false)?;
-    Ok(LinkEnd::new(socket.into(), key).server())
 }
 
 /// Whether the job is certain to have stayed on its source, so that the received copies can be rolled back. Used when

@@ -4,18 +4,16 @@
 //! job's shim requests the last round ([`finish`]), and the target can't run the job until that has succeeded.
 
 use std::net::{Shutdown, TcpStream};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use api::{ApiError, ErrorKind, HeldFile, JobStorage, NodeAddress, Obstacle};
 use daemon_node::node::registry::LocalJob;
-use daemon_node::peer::client::wait_until_dead;
 use daemon_node::peer::protocol::Arriving;
 use daemon_node::peer::{Feature, request};
-use daemon_node::task::{self, boxed};
+use daemon_node::task::boxed;
 use tokio::sync::OwnedRwLockReadGuard;
-use tokio::task::JoinHandle;
 use volumes::transfer::Transfer;
 
 use crate::connection;
@@ -32,8 +30,6 @@ pub struct Departure {
     /// The job's ID, once its shim may request rounds.
     registered: Option<String>,
     socket: Arc<TcpStream>,
-    /// Closes the connection when the target's machine goes silent; TCP would wait for minutes.
-    watchdog: JoinHandle<()>,
     /// The link to the target, if that has the job's standby copy, and whether [`Departure::take_standby`] was called.
     standby: Option<(Arc<StandbyLink>, bool)>,
     _gate: OwnedRwLockReadGuard<()>,
@@ -65,11 +61,6 @@ impl Departure {
             }
             opened => opened?,
         };
-        let watched: OwnedFd = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
-        let watchdog = task::spawn(async move {
-            wait_until_dead(&watched).await;
-            let _ = TcpStream::from(watched).shutdown(Shutdown::Both);
-        });
         let mut transfer = Transfer::new(link, &node.volumes);
         if !features.has(Feature::FileIdentity) {
             transfer.assume_earlier_target();
@@ -86,7 +77,6 @@ impl Departure {
             planner: Arc::new(Mutex::new(Some(planner))),
             registered: None,
             socket: Arc::new(socket),
-            watchdog,
             standby: standby.map(|standby| (standby, false)),
             _gate: gate,
         }))
@@ -152,7 +142,6 @@ impl Departure {
 
 impl Drop for Departure {
     fn drop(&mut self) {
-        self.watchdog.abort();
         // This also ends a step that is still running.
         let _ = self.socket.shutdown(Shutdown::Both);
         // Without a decision, the job may run on the standby copy.

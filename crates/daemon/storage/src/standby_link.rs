@@ -14,7 +14,7 @@ use api::{ApiError, ErrorKind, JobStorage, NodeAddress, unix_ms};
 use cluster_addr::VolumeRecord;
 use daemon_node::node::registry::LocalJob;
 use daemon_node::obstacles::{Participants, Reason};
-use daemon_node::peer::client::wait_until_dead;
+use daemon_node::peer::liveness::wait_until_dead;
 use daemon_node::peer::{Peers, request};
 use daemon_node::task::{self, boxed};
 use serde::{Deserialize, Serialize};

@@ -40,7 +40,7 @@ async fn connect(node: &Node, id: &str, to: &str, channel: Channel) -> Result<Li
     }
     let broken = |error| ApiError::new(ErrorKind::Unavailable, format!("the connection to node {to} broke: {error}"));
     let request = request::Channel { id: id.to_owned(), from: node.name.clone(), channel };
-    Result::from(connection.request_without_timeout(request).await.map_err(broken)?)?;
+    Result::from(connection.request(request).await.map_err(broken)?)?;
     Link::of(&connection.stream).map_err(broken)
 }
 

@@ -588,7 +588,7 @@ pub(crate) async fn offer(
     let label = format!("{} ({})", offer.record.name, offer.record.id.short());
     let mut connection = forward::connect(peers, &label, &target.name, target.peer).await?;
     let offer = request::Offer(Box::new(offer));
-    let response = connection.request_without_timeout(offer);
+    let response = connection.request(offer);
     let silent = |reason: String| {
         ApiError::new(ErrorKind::Unavailable, format!("node {} did not accept job {label}: {reason}", target.name))
     };

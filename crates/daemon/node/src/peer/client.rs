@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::features::{Feature, Features};
+use super::liveness::wait_until_dead;
 use super::protocol::{self, ForeignJob, Hello, MAGIC, PROTOCOL, Welcome};
 use super::request::{PeerRequest, Request};
 use super::stream::PeerStream;
@@ -29,10 +30,6 @@ use crate::task::boxed;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of the whole connection setup. It is generous, because retries would only add load to a busy daemon.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
-/// A peer that is silent for this long is considered dead. TCP keepalive probes it every two seconds ([`set_options`]).
-const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between checks of a peer's idle time.
-const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout of an ordinary request.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a request that starts a job.
@@ -400,12 +397,12 @@ impl Peers {
 }
 
 impl PeerConnection {
-    /// Sends a request and reads its response.
+    /// Sends a request and reads its response, however long that takes.
     ///
     /// # Errors
-    /// If the stream fails.
+    /// If the stream fails; [`io::ErrorKind::TimedOut`] if the peer's machine goes silent.
     pub async fn request<Q: Request>(&mut self, request: Q) -> io::Result<Reply<Q::Response>> {
-        self.exchange(&request.into()).await
+        protocol::decode(&self.exchange_while_alive(&request.into()).await?)
     }
 
     /// Sends a request to the store, whose response is no [`Reply`].
@@ -421,14 +418,6 @@ impl PeerConnection {
         Ok(frame::read_body(&mut self.stream).await?.ok_or(io::ErrorKind::UnexpectedEof)?)
     }
 
-    /// As [`PeerConnection::request`], for a slow request. Fails if the peer's machine goes silent.
-    ///
-    /// # Errors
-    /// As [`PeerConnection::request`]; [`io::ErrorKind::TimedOut`].
-    pub async fn request_without_timeout<Q: Request>(&mut self, request: Q) -> io::Result<Reply<Q::Response>> {
-        protocol::decode(&self.exchange_while_alive(&request.into()).await?)
-    }
-
     async fn exchange_while_alive(&mut self, request: &PeerRequest) -> io::Result<Vec<u8>> {
         self.send(request).await?;
         let socket = self.stream.socket().as_fd().try_clone_to_owned()?;
@@ -442,14 +431,6 @@ impl PeerConnection {
     async fn send(&mut self, request: &PeerRequest) -> io::Result<()> {
         let earlier = request.earlier_form(self.welcome.features);
         protocol::write(&mut self.stream, earlier.as_ref().unwrap_or(request)).await
-    }
-}
-
-/// Completes when the peer has been silent for [`DEAD_PEER_TIMEOUT`].
-#[boxed]
-pub async fn wait_until_dead(socket: &OwnedFd) {
-    while socket::peer_idle_time(socket.as_fd()).is_ok_and(|silence| silence < DEAD_PEER_TIMEOUT) {
-        tokio::time::sleep(IDLE_POLL_INTERVAL).await;
     }
 }
 

@@ -8,6 +8,7 @@
 pub mod client;
 mod compat;
 mod features;
+pub mod liveness;
 pub mod protocol;
 pub mod request;
 pub(crate) mod stream;

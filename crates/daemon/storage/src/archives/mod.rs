@@ -31,6 +31,7 @@ use api::archive::{ArchiveOutcome, ArchiveRequest};
 use api::{ApiError, Connection, ErrorKind, Reply};
 use daemon_node::node::locate;
 use daemon_node::obstacles::too_old;
+use daemon_node::peer::liveness::Watchdog;
 use daemon_node::peer::{Feature, PeerStream, request};
 use daemon_node::task::{self, boxed};
 
@@ -101,6 +102,7 @@ async fn forward(node: &StorageContext, other: &str, request: ArchiveRequest) ->
 }
 
 async fn relay(mut peer: PeerStream, local: UnixStream) -> io::Result<()> {
+    let _watchdog = Watchdog::start(peer.socket().as_fd())?;
     local.set_nonblocking(true)?;
     let mut local = tokio::net::UnixStream::from_std(local)?;
     tokio::io::copy_bidirectional_with_sizes(&mut peer, &mut local, RELAY_BYTES, RELAY_BYTES).await.map(drop)

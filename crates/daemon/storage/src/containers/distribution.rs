@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use api::{ApiError, ErrorKind, ImageRef, NodeAddress};
 use daemon_node::node::Node;
-use daemon_node::peer::client::wait_until_dead;
+use daemon_node::peer::liveness::is_dead;
 use daemon_node::peer::{Feature, PeerStream, request};
 use daemon_node::task::boxed;
 use images::{Image, Origin, Progress, Source, SourceOptions};
 
 use super::image_store;
+use crate::connection;
 use crate::context::StorageContext;
-use crate::{connection, receive};
 
 /// Sends an image of this node to another, and returns the bytes sent. An error of `progress` aborts the transfer, and
 /// so does dropping the future.
@@ -34,13 +34,12 @@ pub async fn send(
         return Ok(0);
     }
     let (link, socket) = connection::open(&node.peers, target, request::Image).await?;
-    let watched = socket.as_fd().try_clone_to_owned().map_err(ApiError::internal)?;
-    let _closer = Closer(socket);
+    let socket = Closer(socket);
     let sending = tokio::task::spawn_blocking(move || images::send(Source::stored(&stored), link, &mut progress));
-    let sent = tokio::select! {
-        sent = sending => sent.map_err(ApiError::internal)?.map_err(image_store::to_api_error),
-        () = wait_until_dead(&watched) => Err(ApiError::new(ErrorKind::Unavailable, "it no longer responds")),
-    };
+    let sent = sending.await.map_err(ApiError::internal)?.map_err(|error| match is_dead(socket.0.as_fd()) {
+        true => ApiError::new(ErrorKind::Unavailable, "it no longer responds"),
+        false => image_store::to_api_error(error),
+    });
     sent.map_err(|error| ApiError {
         message: format!("can't send image {image} to node {}: {}", target.name, error.message),
         ..error
@@ -63,7 +62,7 @@ impl Drop for Closer {
 /// If the stream fails before the transfer begins.
 #[boxed]
 pub async fn take(node: &Arc<StorageContext>, stream: PeerStream) -> io::Result<()> {
-    if let Err(error) = image_store::receive(node, receive::accept(stream).await?).await {
+    if let Err(error) = image_store::receive(node, connection::accept(stream).await?).await {
         tracing::warn!(%error, "can't receive an image");
     }
     Ok(())

@@ -6,14 +6,12 @@
 //! sender for each volume. A start changes those records and then ends the registered links. One always sees the other.
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use api::{ApiError, ErrorKind};
 use cluster_addr::VolumeRecord;
 use daemon_node::ids;
 use daemon_node::node::shim_link::Link;
-use daemon_node::peer::client::wait_until_dead;
 use daemon_node::peer::protocol::Arriving;
 use daemon_node::peer::{PeerStream, request};
 use daemon_node::task::boxed;
@@ -24,7 +22,7 @@ use tokio::sync::watch;
 use crate::context::StorageContext;
 use crate::own_copy::{self, Scan};
 use crate::transfers::Incoming;
-use crate::{blocking, leaving, receive, records, superseded};
+use crate::{blocking, connection, leaving, receive, records, superseded};
 
 /// Serves a link until it ends.
 ///
@@ -39,7 +37,6 @@ pub async fn serve(node: &Arc<StorageContext>, mut stream: PeerStream, link: req
         end(node, id).await;
     }
     let socket = Link::of(&stream)?.into_parts().0;
-    let watched: OwnedFd = socket.as_fd().try_clone_to_owned()?;
     let ((_running, ended), since_ms) = (watch::channel(()), Arc::<Mutex<Option<u64>>>::default());
     let incoming = Arc::new(Incoming { volumes, socket, since_ms: Arc::clone(&since_ms), ended });
     node.transfers.add_incoming(&incoming);
@@ -50,17 +47,10 @@ pub async fn serve(node: &Arc<StorageContext>, mut stream: PeerStream, link: req
     if let Err(error) = admitted.await {
         return stream.refuse(error).await;
     }
-    let (link, storage) = (receive::accept(stream).await?, Arc::clone(&node.volumes));
+    let (link, storage) = (connection::accept(stream).await?, Arc::clone(&node.volumes));
     let on_point = move |time: volumes::Time| *since_ms.lock() = Some(time.unix_ms());
     crate::standby_link::release_memory().await;
-    let mut serving = tokio::task::spawn_blocking(move || volumes::transfer::serve_standby(link, &storage, on_point));
-    let served = tokio::select! {
-        served = &mut serving => served,
-        () = wait_until_dead(&watched) => {
-            incoming.close();
-            serving.await
-        }
-    };
+    let served = tokio::task::spawn_blocking(move || volumes::transfer::serve_standby(link, &storage, on_point)).await;
     // Deciding a migration's outcome may take long, and leaves the copy consistent.
     drop((incoming, _running));
     receive::conclude(node, served.map_err(io::Error::other)?, &arriving).await
