@@ -40,6 +40,8 @@ pub async fn switch(node: &Arc<JobContext>, job: &LocalJob, name: Option<String>
     }
     let Candidate { node: holder, copies } = choose(find(node, job).await?, job_name, name.as_deref())?;
     let target = holder.name.clone();
+    // Another node may just have begun or undone a drain.
+    node.members.refresh().await;
     if node.members.member(&target).is_some_and(|member| member.drained) {
         return Err(ApiError::new(ErrorKind::Conflict, format!("node {target}, which has the copy, is drained"))
             .hint(format!("let it take jobs again: migd undrain {target}")));
