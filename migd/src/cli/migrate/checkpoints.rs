@@ -159,6 +159,12 @@ fn add_storage(control: &Path, job: &str, about: &[u8]) -> std::io::Result<Vec<u
     Ok(host::json::to_vec(&Metadata { storage, ..serde_json::from_slice(about)? })?)
 }
 
+/// Daemons before release 0.3 reject a restore that says anything about files.
+async fn knows_storage(client: &Client) -> Result<bool, ClientError> {
+    let version = client.call(&request::Status::new()).await?.version;
+    Ok(!["0.1.", "0.2."].iter().any(|release| version.starts_with(release)))
+}
+
 /// Shuts down the connection, which makes the shim abort the checkpoint.
 fn abort(socket: &OwnedFd) -> std::io::Result<()> {
     std::net::TcpStream::from(socket.try_clone()?).shutdown(Shutdown::Both).or_else(|error| match error.kind() {
@@ -220,7 +226,7 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
     let mut storage = storage.unwrap_or_default();
     if args.ignore_file_identity {
         storage.identities.clear();
-    } else {
+    } else if knows_storage(&client).await? {
         storage.offer = file.offer()?.process;
     }
     let begin = async {
