@@ -12,6 +12,7 @@
 //! | `messages` | the machine's inputs and outputs |
 //! | `machine` | admits requests, chooses effects, and applies their outcomes |
 //! | `orphans` | the rules for records whose node doesn't have the job |
+//! | `receipts` | the rules for a stop or a removal that a restored store has lost |
 //! | [`containers`] | the containers of one run, which the job's shim supervises |
 //! | [`copies`] | the copies of a volume: which one is current, and which may be overwritten or deleted |
 //! | [`lease`] | when a job must be dead, and when another node may declare it lost |
@@ -31,6 +32,7 @@ pub mod lease;
 mod machine;
 mod messages;
 mod orphans;
+mod receipts;
 mod standing;
 mod state;
 mod stored;
@@ -41,5 +43,6 @@ pub use messages::{
     Write,
 };
 pub use orphans::Orphan;
+pub use receipts::{Correction, Receipt};
 pub use state::{Intent, STABLE_AFTER_MS, State, Termination, Transit, Version};
 pub use stored::{Claim, Custody, Entry, Stored};

@@ -15,6 +15,14 @@ pub struct Stored {
     pub is_complete: bool,
 }
 
+impl Stored {
+    /// Whether another node holds the job under this epoch too, as is possible if the store was restored while one of the
+    /// two was forgotten. Nodes watch only the claims, so the node that replaces its manifest must tell it.
+    pub fn has_twin(&self, epoch: u64) -> bool {
+        self.entry.is_some_and(|entry| !entry.is_own && entry.custody == Custody::Held && entry.version.epoch == epoch)
+    }
+}
+
 /// The part of a manifest that decisions depend on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {

@@ -115,6 +115,18 @@ impl Root {
         Ok(())
     }
 
+    /// Durably marks an unmodified copy of the volume `owner` as stale, without changing [`Mark::current_at`].
+    ///
+    /// # Errors
+    /// As [`Root::set_mark`].
+    pub fn mark_stale_unchanged(&self, owner: &str) -> Result<()> {
+        let as_of = self.mark()?.and_then(|mark| mark.current_at()).unwrap_or(Time(0, 0));
+        for Item { path, .. } in self.scan(&self.own_selection(owner)?)?.iter().rev().filter(|item| is_marked(item)) {
+            self.mark_at(path, owner, |marker, file| marker.set_stale(file, as_of))?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn mark_at(
         &self,
         path: &[u8],

@@ -32,8 +32,8 @@ use crate::containers::added;
 use crate::context::JobContext;
 use crate::live_settings::{self, Setting};
 use crate::{
-    convert, failover, failover_options, handover, launch, query, refresh, relocate, revert, signals, silent_owner,
-    tombstones,
+    convert, failover, failover_options, handover, launch, query, receipts, refresh, relocate, revert, signals,
+    silent_owner, tombstones,
 };
 
 /// How long a killed job may take to be gone. Its shim delivers the job's last data for up to 20 seconds.
@@ -282,7 +282,9 @@ async fn handle_without_node(
         _ if former == IN_FILE => {
             return conflict("is in a checkpoint file".into(), "restore it: migd restore FILE".into());
         }
-        LifecycleRequest::Stop(_) => return records.stop_lost(&node.store).await.map(|()| LifecycleReport::new(entry)),
+        LifecycleRequest::Stop(_) => {
+            return receipts::stop_lost(node, records).await.map(|()| LifecycleReport::new(entry));
+        }
         LifecycleRequest::Restart(_) => (None, Recovery::default()),
         LifecycleRequest::Start { node } => (node, Recovery::default()),
         LifecycleRequest::Recover { node, recovery } => (node, recovery),

@@ -29,14 +29,16 @@ use tokio::time::Instant;
 
 use crate::context::JobContext;
 use crate::lost_owner::{self, Response};
-use crate::{held_addresses, launch};
+use crate::{held_addresses, launch, receipts};
 
 /// Interval between checks of all records, while no job is lost.
 const TIDY_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum delay before a job that failed to start is retried.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// How long tombstones are kept, and lost jobs that have neither volumes nor a restart policy.
+/// How long tombstones and receipts are kept, and lost jobs that have neither volumes nor a restart policy.
 const KEPT: Duration = Duration::from_hours(7 * 24);
+/// Interval between deletions of expired receipts.
+const EXPIRY_INTERVAL: Duration = Duration::from_hours(1);
 /// How many drained nodes are named as a cause.
 const DRAINS_MAX: usize = 3;
 
@@ -120,12 +122,17 @@ pub(crate) async fn retry(node: &Arc<JobContext>, job: &JobRecord) -> Result<(),
     fail_over(node, job, &mut HashSet::new()).await.map(drop)
 }
 
-/// Retries the lost jobs that failed to start. Only the first live node by name does this.
+/// Retries the lost jobs that failed to start. Only the first live node by name does this; each expires its receipts.
 #[boxed]
 pub async fn run(node: Arc<JobContext>) -> Infallible {
     let (mut attempts, mut tidied) = (HashMap::<JobId, (Instant, Duration)>::new(), Instant::now());
+    let mut expired = Instant::now();
     loop {
         tokio::time::sleep(TIMING.failover_interval).await;
+        if expired.elapsed() >= EXPIRY_INTERVAL {
+            receipts::expire(&node, KEPT).await;
+            expired = Instant::now();
+        }
         let is_first = !node.members.any(|member| member.is_alive() && member.record.name < node.name);
         let Some(cluster) = node.store.cluster().ok().filter(|_| is_first) else { continue };
         if tidied.elapsed() < TIDY_INTERVAL && cluster.lost_jobs().await.is_ok_and(|lost| lost.is_empty()) {

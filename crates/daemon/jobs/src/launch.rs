@@ -22,7 +22,7 @@ use lifecycle::{Machine, Request};
 
 use crate::context::JobContext;
 use crate::driver::Driver;
-use crate::{containers, prerequisites, tombstones, users};
+use crate::{containers, prerequisites, receipts, tombstones, users};
 
 /// Maximum number of nodes on which `--node best` tries to start a job.
 const ATTEMPTS_MAX: usize = 3;
@@ -245,7 +245,7 @@ async fn supersede_lost(node: &Node, name: &str, replaces: Option<JobId>) -> Res
     let store = &node.store;
     let lost = store.cluster()?.lost_jobs().await.map_err(|error| store.report_error(error))?;
     for lost in lost.iter().filter(|lost| lost.job.name == name) {
-        Records::read(store, &lost.job.id).await?.stop_lost(store).await?;
+        receipts::stop_lost(node, &Records::read(store, &lost.job.id).await?).await?;
     }
     Ok(())
 }

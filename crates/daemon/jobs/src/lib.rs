@@ -14,7 +14,7 @@
 //! | [`relocate`] | hands a job that doesn't run to another node |
 //! | [`addressed_sends`] | reports a job that needs the kernel TCP engine |
 //! | [`held_addresses`], [`retention`] | a stopped job's addresses; the limits on exited jobs |
-//! | [`sweep`] | corrects the records of jobs that this node lacks |
+//! | [`sweep`], `sweep_request` | corrects the records of jobs that this node lacks; asks a node to do so |
 //! | [`query`] | a job's details, and queries to its shim |
 //! | [`signals`] | `migd kill` |
 //! | [`attach`] | a job's output and input, across migrations |
@@ -30,6 +30,7 @@
 //! | [`readiness`], `prerequisites` | whether a failover would succeed; the files that it needs on a node |
 //! | `silent_owner` | stops or replaces a job whose node doesn't respond |
 //! | [`tombstones`] | ends jobs that no node holds |
+//! | `receipts` | repeats stops and removals that a restored store has lost |
 //! | [`reassigned_addresses`] | handles jobs whose addresses the cluster has reassigned |
 //! | [`upgrade`] | `migd upgrade` and `migd restart` |
 //! | [`users`] | resolves `--user` |
@@ -73,6 +74,7 @@ mod prerequisites;
 pub mod query;
 pub mod readiness;
 pub mod reassigned_addresses;
+mod receipts;
 mod refresh;
 pub mod relocate;
 pub mod resolve;
@@ -85,6 +87,7 @@ mod silent_owner;
 pub mod standby;
 pub mod supervise;
 pub mod sweep;
+mod sweep_request;
 pub mod tombstones;
 pub mod upgrade;
 mod users;

@@ -10,7 +10,6 @@ use cluster_addr::ClusterError;
 use cluster_addr::records::restart_key;
 use daemon_node::node::Node;
 use daemon_node::node::locate::{self, Located};
-use daemon_node::peer::request;
 use daemon_node::store::leases::Basis;
 use daemon_node::store::manifests::{self, Records, Status};
 use daemon_node::timing::TIMING;
@@ -18,7 +17,7 @@ use lifecycle::{Custody, Intent};
 use tokio::time::{Instant, sleep};
 
 use crate::context::JobContext;
-use crate::failover;
+use crate::{failover, receipts, sweep_request};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a witness may take to declare a job lost after its lease has expired.
@@ -60,14 +59,13 @@ pub(crate) async fn stop(node: &Arc<Node>, job: &Located, failure: ApiError) -> 
             return Err(
                 ApiError::new(ErrorKind::Unavailable, message).hint(format!("on node {owner}: migd stop {name}"))
             );
-        } else if let Some(member) = node.members.member(owner).filter(|member| member.is_responsive()) {
-            // A node watches only the claims. If this fails, it sweeps when it has reconnected to the store.
-            let _ = node.peers.request_within(member.record.peer, request::Sweep, POLL_INTERVAL).await;
+        } else {
+            sweep_request::send(node, owner).await;
         }
         sleep(POLL_INTERVAL).await;
         basis = read(node, job).await?;
     }
-    basis.records.stop_lost(&node.store).await?;
+    receipts::stop_lost(node, &basis.records).await?;
     // The replacement gets its claim before the lost job gets its tombstone.
     if locate::find(node, name).await.is_ok_and(|found| found.id != job.id && !found.ended) {
         return Err(has_left());

@@ -20,7 +20,7 @@ use daemon_node::task::{self, Backoff, boxed};
 use lifecycle::{Claim, Custody, Event, Orphan};
 
 use crate::context::JobContext;
-use crate::tombstones;
+use crate::{receipts, tombstones};
 
 /// Interval between checks whether a job without files still runs.
 const STRAY_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -79,6 +79,9 @@ async fn sweep(node: &Arc<JobContext>) -> Result<bool, ApiError> {
     }
     for records in all.iter().filter(|_| census.awaits(&node.name)) {
         tombstones::release_ended_checkpoint(node, records).await?;
+    }
+    if census.awaits(&node.name) {
+        receipts::apply_all(node).await?;
     }
     daemon_storage::registration::register(&node.storage, &census).await?;
     if is_registered && census.absent.iter().any(|absent| absent.name == node.name) {

@@ -2,7 +2,8 @@
 //!
 //! A backup would bring a lost job back, and no node's jobs would contradict it. So the node that replaces or removes
 //! one also keeps an empty file, which its [sweep](super::sweep) finds after a restore. Likewise, the node that
-//! restores or removes a checkpointed job keeps the checkpoint's epoch.
+//! restores or removes a checkpointed job keeps the checkpoint's epoch. A receipt covers a backup from
+//! before the loss.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ use daemon_node::task::boxed;
 use host::durable;
 use lifecycle::Custody;
 
-use crate::held_addresses;
+use crate::{held_addresses, receipts};
 
 const DIRECTORY: &str = "tombstones";
 
@@ -31,8 +32,9 @@ pub(crate) async fn bury(node: &Node, records: &Records) -> Result<(), ApiError>
     if let Some(file) = file(node, records) {
         save(node, file, String::new()).await;
     }
-    if let Some(claim) = records.claim() {
-        note_checkpoint_end(node, claim).await;
+    match records.claim().filter(|claim| claim.is_in_file()) {
+        Some(claim) => note_checkpoint_end(node, claim).await,
+        None => receipts::keep_removal(node, records).await,
     }
     Ok(())
 }

@@ -89,6 +89,21 @@ pub(crate) fn view(node: &StorageContext, volume: &VolumeRecord, copy: &VolumeCo
     Ok(view)
 }
 
+/// Marks this node's copy as stale if it [must yield](VolumeCopy::must_yield) to the current one.
+pub(crate) fn yield_to(node: &StorageContext, volume: &VolumeRecord) -> Result<()> {
+    let must_yield =
+        |scan| examine(node, volume, scan).map(|copy| copy.is_some_and(|it| it.must_yield(&lineage(volume))));
+    let generation = inventory::entry(&node.volumes, &volume.id).map_or(0, |entry| entry.record.generation);
+    if generation != volume.generation
+        && must_yield(Scan::Never)?
+        && must_yield(Scan::Always)?
+        && let Some(root) = node.volumes.open(&location(volume))?
+    {
+        root.mark_stale_unchanged(&volume.id)?;
+    }
+    Ok(())
+}
+
 /// The job of this node that runs on its copy, or is about to.
 pub(crate) fn running_user(node: &StorageContext, volume: &VolumeRecord) -> Option<Arc<LocalJob>> {
     let is_active = |phase| matches!(phase, Phase::Starting | Phase::Receiving | Phase::Running | Phase::Moving { .. });

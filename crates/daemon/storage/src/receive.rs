@@ -91,6 +91,7 @@ pub(crate) async fn expect(node: &Arc<StorageContext>, volume: &VolumeRecord) ->
     let volume = volume.clone();
     blocking(node, move |node| {
         if !volume.is_current_on(&node.name) {
+            own_copy::yield_to(node, &volume)?;
             inventory::note(&node.volumes, &volume);
         }
         Ok(())

@@ -17,7 +17,7 @@
 //! | --- | --- |
 //! | A start, and the source of a fetch | [`VolumeCopy::attach`], [`VolumeCopy::is_in_doubt`], [`VolumeCopy::fork`] |
 //! | A restart without the store | [`VolumeCopy::is_settled`] |
-//! | The target of a migration, a fetch or a refresh | [`VolumeCopy::receive`] |
+//! | The target of a migration, a fetch or a refresh | [`VolumeCopy::receive`], [`VolumeCopy::must_yield`] |
 //! | The source of an interrupted transfer | [`VolumeCopy::has_left`] |
 //! | A node that registers in a restored store | [`VolumeCopy::register`] |
 //! | A node that returns with a lost job | [`Reclaim::judge`], [`VolumeCopy::is_superseded`] |
@@ -202,6 +202,13 @@ impl VolumeCopy {
     pub fn receive(&self, source: &Lineage) -> Result<(), Refusal> {
         self.attach()?;
         if self.is_abandoned(source) { Err(Refusal::Diverged) } else { Ok(()) }
+    }
+
+    /// Whether the copy must be marked as stale before it takes the lineage of a transfer. If that is interrupted, the
+    /// copy would otherwise pass for the current one of a generation whose writes it lacks.
+    pub fn must_yield(&self, source: &Lineage) -> bool {
+        let generation = self.lineage.as_ref().map_or(0, |own| own.generation);
+        matches!(self.mark, Mark::Complete(_)) && !self.is_modified && generation != source.generation
     }
 
     /// Whether an interrupted transfer from the copy has committed, so that it is to be marked as stale. After a later

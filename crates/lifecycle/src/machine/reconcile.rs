@@ -116,7 +116,12 @@ impl<D: Definition> Machine<D> {
             }
             self.state.version.generation = ours.generation.max(theirs.generation);
             // An operator has stopped the job while this node counted as lost.
-            if is_lost && self.start.fallback.is_none() {
+            // A restored store doesn't say that, but the start that the stop overrides was never carried out.
+            let is_overridden = stored.restore != self.state.restore
+                && (theirs.epoch, theirs.intent) == (ours.epoch, Intent::Stop)
+                && self.state.is_due
+                && self.needs_fence;
+            if (is_lost || is_overridden) && self.start.fallback.is_none() {
                 self.state.version.raise(theirs.intent);
             }
             self.state.is_due &= self.intent() == Intent::Run;

@@ -119,7 +119,7 @@ impl World {
             Verb::Stop => {
                 let mut records = self.store.jobs[job].marked(Status::Idle, self.now_ms);
                 records.manifest.iter_mut().for_each(|manifest| manifest.version.raise(Intent::Stop));
-                self.rewrite(place, records)
+                self.rewrite(place, records).map(|()| self.keep_receipt(place))
             }
             _ => return,
         };

@@ -9,6 +9,7 @@ use super::driver::Snapshot;
 use super::effects::{Result, refuse_if};
 use super::job::{Definition, JobId, NodeId, Shim};
 use super::store::{NODES, Transaction};
+use super::transfers::Transfer;
 use super::volume::{Disk, VolumeRecord};
 use super::world::{Defect, Place, World};
 
@@ -78,7 +79,7 @@ impl World {
         if let Some(since_ms) = copy.complete_until_ms(&record).filter(|_| !copy.is_current(&record)) {
             self.report_age(since_ms);
         }
-        Ok(Some((Some(stored), VolumeRecord { node, job: Some(job), lineage })))
+        Ok(Some((Some(stored), VolumeRecord { node, job: Some(job), lineage, revision: 0 })))
     }
 
     /// Marks the copy as current, once the job has its claim.
@@ -119,7 +120,10 @@ impl World {
     }
 
     /// The plan of a migration. Returns whether the target takes the volume.
-    pub fn plan_migration(&mut self, source @ (job, from): Place, (_, to): Place) -> bool {
+    pub fn plan_migration(
+        &mut self,
+        &Transfer { id, source: source @ (job, from), target: (_, to), .. }: &Transfer,
+    ) -> bool {
         let (Some(volume), lineage) = (&self.volume, self[source].lineage.clone()) else { return true };
         let is_free = volume.locks[from].or(volume.locks[to]).is_none() && !self.nodes[from].is_daemon_down;
         self.settle_leaving(to);
@@ -129,21 +133,25 @@ impl World {
         let is_standby = self.promises[job].definition.fails_over && self.newest_copy(from) == Some(to);
         self.begin_copy(to, &lineage, is_standby);
         self.set_leaving(from, true);
-        (self.volume().locks[from], self.volume().locks[to]) = (Some(job), Some(job));
+        (self.volume().locks[from], self.volume().locks[to]) = (Some(id), Some(id));
         true
     }
 
     /// The last round, which needs both daemons.
-    pub fn finish_migration(&mut self, (job, from): Place, (_, to): Place) -> bool {
+    pub fn finish_migration(&mut self, &Transfer { id, source: (_, from), target: (_, to), .. }: &Transfer) -> bool {
         let Some(volume) = &self.volume else { return true };
-        let is_open = [from, to].iter().all(|node| volume.locks[*node] == Some(job)) && !volume.is_full;
+        let is_open = [from, to].iter().all(|node| volume.locks[*node] == Some(id)) && !volume.is_full;
         is_open.then(|| self.complete_copy(from, to, Mark::Complete)).is_some()
     }
 
     /// Each side whose daemon has lasted learns the outcome, if there is one.
-    pub fn end_migration(&mut self, (job, from): Place, (_, to): Place, has_moved: Option<bool>) {
+    pub fn end_migration(
+        &mut self,
+        &Transfer { id, source: (_, from), target: (_, to), .. }: &Transfer,
+        has_moved: Option<bool>,
+    ) {
         let Some(volume) = &mut self.volume else { return };
-        let [has_source, has_target] = [from, to].map(|node| volume.locks[node].take_if(|it| *it == job).is_some());
+        let [has_source, has_target] = [from, to].map(|node| volume.locks[node].take_if(|it| *it == id).is_some());
         match has_moved {
             Some(true) if has_source => self.mark_stale(from),
             Some(false) if has_source => self.set_leaving(from, false),
@@ -309,7 +317,11 @@ impl World {
             (registration, _) => registration == Registration::Yes,
         };
         let job = self.jobs().rfind(|job| self[(*job, node)].directory.is_some());
-        if is_due { self.write_volume(node, (stored, VolumeRecord { node, job, lineage })) } else { Ok(()) }
+        if is_due {
+            self.write_volume(node, (stored, VolumeRecord { node, job, lineage, revision: 0 }))
+        } else {
+            Ok(())
+        }
     }
 
     /// What becomes of the record when a job's node claims the job again.
@@ -334,7 +346,7 @@ impl World {
 
     /// Names a job and its node in the record.
     pub fn record_for(&self, place @ (job, node): Place) -> VolumeRecord {
-        VolumeRecord { node, job: Some(job), lineage: self[place].lineage.clone() }
+        VolumeRecord { node, job: Some(job), lineage: self[place].lineage.clone(), revision: 0 }
     }
 
     /// Releases what a daemon holds in its memory.
@@ -358,7 +370,8 @@ impl World {
     }
 
     /// Returns its index, by which a [`Transaction`] refers to it.
-    pub fn add_volume_write(&mut self, write: VolumeWrite) -> usize {
+    pub fn add_volume_write(&mut self, mut write: VolumeWrite) -> usize {
+        write.1.revision = self.volume_writes.len() + 1;
         self.volume_writes.push(write);
         self.volume_writes.len() - 1
     }
@@ -374,6 +387,9 @@ impl World {
 
     fn begin_copy(&mut self, target: NodeId, lineage: &Lineage, is_journaled: bool) {
         let mut disk = self.volume().copies[target].clone().filter(|_| is_journaled).unwrap_or_default();
+        if let (Mark::Complete(as_of_ms), true) = (disk.copy.mark, disk.copy.must_yield(lineage)) {
+            disk.copy.mark = Mark::Stale(as_of_ms);
+        }
         (disk.copy.lineage, disk.copy.is_leaving) = (Some(lineage.clone()), false);
         self.replace_copy(target, Some(disk));
     }

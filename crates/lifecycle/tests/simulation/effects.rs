@@ -121,7 +121,10 @@ impl World {
         match write {
             Write::Erase | Write::Bury => {
                 let rest = if write == Write::Bury { records.buried(self.now_ms) } else { Records::default() };
-                return self.commit(place, Records { claim: records.claim, name: records.name, ..rest }, None, None);
+                let stored =
+                    self.commit(place, Records { claim: records.claim, name: records.name, ..rest }, None, None)?;
+                self.keep_receipt(place);
+                return Ok(stored);
             }
             Write::Reclaim => {
                 if step.exit.is_some() && self.judge_reclaim(place, step) == Some(Reclaimed::Taken) {
@@ -138,7 +141,10 @@ impl World {
             Write::Fence if records.is_claimed_by(node) => records.claim = own,
             Write::Fence | Write::Publish => {}
         }
-        let stored = self.commit(place, self.published(place, records, step.definition, version), None, None)?;
+        let twin = records.manifest.filter(|_| records.seen_from(node).has_twin(version.epoch));
+        let stored = self.commit(place, self.published(place, records, step.definition, version), None, None);
+        twin.iter().for_each(|manifest| self.request_sweep(manifest.node));
+        let stored = stored?;
         if write == Write::Reclaim && self.judge_reclaim(place, step) == Some(Reclaimed::Rewritten) {
             self.store.volume = Some(self.record_for(place));
         }

@@ -6,7 +6,7 @@
 //! | `job` | a job's definition, directory and shim |
 //! | `store` | the cluster store |
 //! | `driver`, `effects` | the daemon's `jobs::{driver, supervise, adopt}` |
-//! | `recovery` | its `jobs::{sweep, failover}` |
+//! | `recovery`, `receipts` | its `jobs::{sweep, failover, receipts}` |
 //! | `transfers` | live migration and relocation |
 //! | `volume`, `copies` | a volume's copies with their content, and the daemon's `storage` |
 //! | `commands`, `failures` | the operators, and what goes wrong |
@@ -35,6 +35,7 @@ mod effects;
 mod failures;
 mod job;
 mod promises;
+mod receipts;
 mod recovery;
 mod store;
 mod transfers;
@@ -77,12 +78,18 @@ fn check_histories(scope: Scope) {
     assert!(found.is_empty());
 }
 
-/// An update between a power cut and the target's commit, and a burial without a response. Both are too rare for the
-/// first 20,000 histories.
+/// These are too rare for the first 20,000 histories.
 #[test]
 fn rare_histories_keep_the_promises() {
-    for seed in [189_697, 285_954] {
-        assert_eq!(World::new(Scope::Jobs, seed, None, false).run(), None, "HISTORY={seed}");
+    for (scope, seed, case) in [
+        (Scope::Jobs, 189_697, "an update between a power cut and the target's commit"),
+        (Scope::Jobs, 285_954, "a burial without a response"),
+        (Scope::Jobs, 542_141, "a receipt for a job whose disk has an unfinished start"),
+        (Scope::Copies, 272_204, "two nodes hold a stopped job under one epoch"),
+        (Scope::Copies, 425_013, "an interrupted fetch to the last complete copy of an earlier generation"),
+        (Scope::Copies, 673_129, "a removed job has left an unmarked directory, and the store is restored"),
+    ] {
+        assert_eq!(World::new(scope, seed, None, false).run(), None, "HISTORY={seed}: {case}");
     }
 }
 
@@ -137,4 +144,9 @@ fn it_finds_a_fetch_that_invalidates_the_standby_copy() {
 #[test]
 fn it_finds_the_pruning_of_a_standby_copy() {
     assert_finds(Defect::OnlyLinksProtectStandby, Violation::StandbySpoiled);
+}
+
+#[test]
+fn it_finds_a_stop_that_a_restored_store_has_lost() {
+    assert_finds(Defect::IgnoredReceipts, Violation::StoppedJobRuns);
 }

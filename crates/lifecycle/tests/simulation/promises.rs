@@ -61,6 +61,8 @@ pub struct Promises {
     may_be_removed: bool,
     /// The nodes that were forgotten, or lost its lease, while they had the job.
     lost_on: [bool; NODES],
+    /// The node that keeps a receipt for the last stop or removal.
+    receipt_on: Option<NodeId>,
     /// Whether both the job's node and the store were lost.
     is_void: bool,
 }
@@ -108,6 +110,7 @@ impl World {
             has_started: false,
             may_be_removed: definition.is_temporary,
             lost_on: [false; NODES],
+            receipt_on: None,
             is_void: former.is_some_and(|former| former.is_void),
         });
         if let Some(job) = definition.replaces {
@@ -127,6 +130,7 @@ impl World {
         }
         let wanted = wanted_by(verb)?;
         promises.wanted.take_if(|former| ![wanted, Wanted::Gone].contains(former));
+        promises.receipt_on.take_if(|_| promises.wanted.is_none());
         promises.turn += 1;
         let mut open = self.slots[job].iter().flat_map(|slot| &slot.driver).flat_map(|driver| &driver.waiting);
         open.all(|(_, other)| wanted_by(other.verb).is_none_or(|other| other == wanted)).then_some(promises.turn)
@@ -135,7 +139,11 @@ impl World {
     pub fn note_success(&mut self, place @ (job, _): Place, verb: Verb, turn: Option<u32>) {
         let is_declared = self.delayed.iter().any(|(_, it)| it.job == job && it.after.is_lost());
         let is_lost = is_declared || self.store.jobs[job].is_lost();
-        let is_noted = self.is_down_in_store(job) || is_down_on_disk(&self[place]) && !is_lost;
+        let starts = self[place].directory.map(|it| it.state.version.starts);
+        let is_from_backup = self.store.jobs[job].manifest.map(|it| it.version.starts) < starts;
+        let has_receipt =
+            self[place].receipt.is_some() && !self.nodes[place.1].is_disk_full && self[place].driver.is_none();
+        let is_noted = self.is_down_in_store(job) && !is_from_backup || is_down_on_disk(&self[place]) && !is_lost;
         let is_migrating = self[place].driver.as_ref().is_some_and(|it| it.machine.state().transit.is_some());
         let promises = &mut self.promises[job];
         promises.has_started |= verb == Verb::Start;
@@ -153,10 +161,16 @@ impl World {
             _ if turn == Some(promises.turn) && promises.wanted.is_none() => promises.wanted = wanted_by(verb),
             _ => {}
         }
+        if has_receipt && matches!(verb, Verb::Stop | Verb::StopElsewhere | Verb::Remove) && !promises.is_void {
+            promises.receipt_on = Some(place.1);
+        }
     }
 
     pub fn excuse_for_forget(&mut self, node: NodeId) {
         for job in self.jobs() {
+            if self.promises[job].receipt_on.take_if(|keeper| *keeper == node).is_some() && !self.store.is_complete() {
+                self.excuse_for_double_loss(job);
+            }
             let is_listed = self.store.jobs[job].owner().is_some_and(|owner| owner.node == node);
             if is_listed || self[(job, node)].directory.is_some() {
                 self.excuse_for_loss((job, node));
@@ -186,13 +200,14 @@ impl World {
             let (slots, promises) = (&self.slots[job], &mut self.promises[job]);
             let is_in_transit = self.transfers.iter().any(|transfer| transfer.source.0 == job)
                 || slots.iter().flat_map(|slot| slot.synced).any(|it| it.state.transit.is_some());
+            let has_receipt = promises.receipt_on.is_some();
             promises.wanted.take_if(|wanted| match wanted {
                 // The disk was full, so only the store knew.
-                Wanted::Down => !slots.iter().any(is_down_on_disk),
+                Wanted::Down => !has_receipt && !slots.iter().any(is_down_on_disk),
                 Wanted::Up | Wanted::Gone => false,
             });
             // Only the tombstone knew that the directory on a former node is a leftover.
-            promises.is_void |= promises.may_be_removed && is_in_transit;
+            promises.is_void |= promises.may_be_removed && is_in_transit && !has_receipt;
         }
     }
 
@@ -216,7 +231,10 @@ impl World {
 
     pub fn require(&mut self, holds: bool, violation: Violation, job: JobId) {
         // The nodes must come to an agreement whatever was lost.
-        if !holds && (violation >= Violation::NoReply || !self.promises[job].is_void) {
+        let is_kept = violation >= Violation::NoReply || !self.promises[job].is_void;
+        // A receipt outlasts the loss of both the job's node and the store.
+        let has_receipt = violation == Violation::StoppedJobRuns && self.promises[job].receipt_on.is_some();
+        if !holds && (is_kept || has_receipt) {
             self.violate(violation, job);
         }
     }

@@ -42,6 +42,7 @@ impl World {
                 self.notify(place, Event::StoreChanged);
             }
         }
+        self.jobs().try_for_each(|job| self.apply_receipt((job, node)))?;
         self.sweep_volume(node)?;
         if is_registered && self.store.awaits(node) {
             trace!(self, "node {node} registers");
@@ -166,6 +167,7 @@ impl World {
     pub fn end_stop(&mut self, Stop { place, owner, turn, restore }: Stop) {
         let records = self.store.jobs[place.0];
         if records.claim.is_none() && records.owner() == Some(owner) && restore == self.store.restore {
+            self.keep_receipt(place);
             self.note_success(place, Verb::StopElsewhere, turn);
         }
     }
@@ -197,6 +199,10 @@ impl World {
 
     pub fn bury(&mut self, place: Place) -> Result<(), Failure<Error>> {
         let records = self.store.jobs[place.0];
-        if records.owner().is_some() { self.rewrite(place, records.buried(self.now_ms)) } else { Ok(()) }
+        if records.owner().is_some() {
+            self.rewrite(place, records.buried(self.now_ms)).map(|()| self.keep_receipt(place))
+        } else {
+            Ok(())
+        }
     }
 }

@@ -9,6 +9,7 @@ use super::store::{Owner, Records};
 use super::world::{Place, World};
 
 pub struct Transfer {
+    pub id: u64,
     pub source: Place,
     pub target: Place,
     pub due_ms: u64,
@@ -41,7 +42,9 @@ impl World {
         let (state, definition) = (machine.state().offered(transit), *machine.definition());
         let offer = Directory { state, definition, exit: machine.exit().copied() };
         let (restore, stage) = (self.store.restore, Stage::Offered);
-        self.transfers.push(Transfer { source, target, due_ms: 0, is_reserved: true, offer, restore, stage });
+        self.transfer_count += 1;
+        let id = self.transfer_count;
+        self.transfers.push(Transfer { id, source, target, due_ms: 0, is_reserved: true, offer, restore, stage });
     }
 
     pub fn step_transfer(&mut self, index: usize) {
@@ -50,9 +53,9 @@ impl World {
         let next = self.advance(&transfer);
         match transfer.stage {
             Stage::Offered | Stage::Over => {}
-            Stage::Resumed => self.end_migration(transfer.source, transfer.target, Some(true)),
-            _ if matches!(next, Some(Stage::Over)) => self.end_migration(transfer.source, transfer.target, Some(false)),
-            _ if next.is_none() => self.end_migration(transfer.source, transfer.target, None),
+            Stage::Resumed => self.end_migration(&transfer, Some(true)),
+            _ if matches!(next, Some(Stage::Over)) => self.end_migration(&transfer, Some(false)),
+            _ if next.is_none() => self.end_migration(&transfer, None),
             _ => {}
         }
         // The source stops waiting when its shim dies, or the target doesn't respond.
@@ -83,7 +86,7 @@ impl World {
                 Stage::Accepted
             }
             Stage::Accepted
-                if transfer.is_reserved && from == Some(Phase::Running) && self.plan_migration(source, target) =>
+                if transfer.is_reserved && from == Some(Phase::Running) && self.plan_migration(transfer) =>
             {
                 self[source].shim.as_mut()?.phase = Phase::Sending;
                 self.notify(source, Event::Migrating);
@@ -97,7 +100,7 @@ impl World {
                 if from == Some(Phase::Sending)
                     && is_receiving
                     && !self[source].shim?.is_dying
-                    && self.finish_migration(source, target) =>
+                    && self.finish_migration(transfer) =>
             {
                 self[source].shim.as_mut()?.phase = Phase::Paused;
                 Stage::Paused

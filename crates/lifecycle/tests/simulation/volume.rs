@@ -15,8 +15,8 @@ pub struct Volume {
     pub copies: [Option<Disk>; NODES],
     /// The content of the copies that each node has set aside.
     pub kept: [Vec<(Writes, Origin)>; NODES],
-    /// The job whose migration has locked each node's copy.
-    pub locks: [Option<JobId>; NODES],
+    /// The ID of the transfer that has locked each node's copy.
+    pub locks: [Option<u64>; NODES],
     /// The job and the node of the open standby link to each node.
     pub links: [Option<(JobId, NodeId)>; NODES],
     /// When each node last sent its copy.
@@ -46,6 +46,8 @@ pub struct VolumeRecord {
     pub node: NodeId,
     pub job: Option<JobId>,
     pub lineage: Lineage,
+    /// A compare-and-swap fails even after a write that has changed nothing else.
+    pub revision: usize,
 }
 
 impl VolumeRecord {
@@ -65,7 +67,7 @@ impl World {
     pub fn create_volume(&mut self) {
         let copy = VolumeCopy { mark: Mark::Complete(0), lineage: Some(Lineage::default()), ..VolumeCopy::default() };
         self.volume = Some(Volume { copies: [Some(Disk { copy, writes: 0 }), None, None], ..Volume::default() });
-        self.store.volume = Some(VolumeRecord { node: 0, job: None, lineage: Lineage::default() });
+        self.store.volume = Some(VolumeRecord { node: 0, job: None, lineage: Lineage::default(), revision: 0 });
         self.backup.volume = self.chance(50).then(|| self.store.volume.clone()).flatten();
     }
 

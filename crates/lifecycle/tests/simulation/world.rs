@@ -11,7 +11,7 @@ use super::driver::Driver;
 use super::job::{Directory, Error, JobId, NodeId, Phase, Shim};
 use super::promises::{Promises, Violation};
 use super::recovery::Stop;
-use super::store::{NODES, Records, Store, Transaction};
+use super::store::{Manifest, NODES, Records, Store, Transaction};
 use super::transfers::Transfer;
 use super::volume::Volume;
 
@@ -29,7 +29,7 @@ pub enum Defect {
     /// A job that a restored store lists on the wrong node counts as lost.
     BackupIsTrusted,
     OnlyClaimsProtectVolumes,
-    /// Nothing orders two complete copies. This and the following need [`Scope::Copies`].
+    /// Nothing orders two complete copies, or their jobs. This and the following need [`Scope::Copies`].
     NoGenerations,
     /// A job that is claimed again always gets its volume back.
     ReclaimOverwrites,
@@ -37,6 +37,8 @@ pub enum Defect {
     UncheckedJournal,
     FetchWithoutJournal,
     OnlyLinksProtectStandby,
+    /// A node registers in a restored store without its receipts.
+    IgnoredReceipts,
 }
 
 /// What a history includes.
@@ -61,6 +63,8 @@ pub struct Slot {
     pub started_ms: u64,
     /// That of the volume in the job's last run.
     pub lineage: Lineage,
+    /// The manifest of the last stop or removal that only the store has.
+    pub receipt: Option<Manifest>,
 }
 
 #[derive(Default, Clone, Copy)]
@@ -102,6 +106,7 @@ pub struct World {
     /// with its next read.
     pub has_stray_write: bool,
     pub transfers: Vec<Transfer>,
+    pub transfer_count: u64,
     /// The jobs that their nodes hand over, each with its replacement.
     pub handovers: Vec<(Place, JobId)>,
     pub stops: Vec<Stop>,
@@ -196,7 +201,10 @@ impl World {
         self.transfers.iter().enumerate().for_each(|(index, it)| offer(Some(it.due_ms), Step::Transfer(index)));
         for (index, (_, new)) in self.handovers.iter().enumerate() {
             let mut drivers = self.slots.get(*new).into_iter().flatten().flat_map(|slot| &slot.driver);
-            offer(drivers.all(|driver| driver.waiting.is_empty()).then_some(0), Step::Handover(index));
+            offer(
+                drivers.all(|driver| !driver.machine.is_new() || driver.waiting.is_empty()).then_some(0),
+                Step::Handover(index),
+            );
         }
         for (index, stop) in self.stops.iter().enumerate() {
             offer((self.store.jobs[stop.place.0].claim != Some(stop.owner)).then_some(0), Step::Stop(index));

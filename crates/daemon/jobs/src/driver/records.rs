@@ -23,7 +23,7 @@ use lifecycle::{Intent, Stored, Version, Write};
 
 use super::{Failure, Step};
 use crate::context::JobContext;
-use crate::{held_addresses, reassigned_addresses, tombstones};
+use crate::{held_addresses, reassigned_addresses, receipts, sweep_request, tombstones};
 
 /// A job's records as its driver last read or wrote them.
 pub struct Writer {
@@ -107,6 +107,9 @@ impl Writer {
             (Write::Erase | Write::Bury, _) => {
                 let erase = if write == Write::Bury { self.records.bury() } else { self.records.erase() };
                 manifests::commit(store, &erase).await.map_err(|error| classify(store, error))?;
+                if write == Write::Bury {
+                    receipts::keep_removal(node, &self.records).await;
+                }
                 self.records = Records::empty(job.id);
                 return Ok(self.seen_from(&node.name));
             }
@@ -128,8 +131,15 @@ impl Writer {
                 Change::Keep(job)
             }
         };
-        self.publish(node, description, step.exit.clone(), version, change, &Transaction::default()).await?;
-        Ok(self.seen_from(&node.name))
+        let twin = self.records.manifest().filter(|_| self.seen_from(&node.name).has_twin(version.epoch));
+        let twin = twin.map(|manifest| manifest.job.owner.node.clone());
+        let written =
+            self.publish(node, description, step.exit.clone(), version, change, &Transaction::default()).await;
+        // A write without a response may have been applied.
+        if let Some(twin) = twin {
+            sweep_request::send(node, &twin).await;
+        }
+        written.map(|_| self.seen_from(&node.name))
     }
 
     /// Writes the job's manifest and definition, changes its claim, and applies `also`, all in one transaction.

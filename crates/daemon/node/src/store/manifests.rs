@@ -220,14 +220,20 @@ impl Records {
         }
     }
 
-    /// The transaction that gives the manifest this status, and the node and epoch of [`Records::job`].
-    pub fn mark(&self, status: Status, change: impl FnOnce(&mut Manifest)) -> Transaction {
-        let Some(job) = self.job().cloned() else { return self.unchanged() };
+    /// The manifest with this status, and with the node and epoch of [`Records::job`].
+    pub fn marked(&self, status: Status) -> Option<Manifest> {
+        let job = self.job().cloned()?;
         let mut manifest = match self.manifest() {
             Some(manifest) => Manifest { job, status, updated_ms: unix_ms(), ..manifest.clone() },
             None => Manifest::new(job, status),
         };
         manifest.version.epoch = manifest.job.owner.epoch;
+        Some(manifest)
+    }
+
+    /// The transaction that writes the [marked](Records::marked) manifest.
+    pub fn mark(&self, status: Status, change: impl FnOnce(&mut Manifest)) -> Transaction {
+        let Some(mut manifest) = self.marked(status) else { return self.unchanged() };
         change(&mut manifest);
         self.unchanged().put(manifest_key(&self.id), encode(&manifest))
     }
@@ -308,7 +314,7 @@ impl Records {
 
 impl Manifest {
     /// The manifest of a job of which only its claim is known.
-    pub(crate) fn new(job: JobRecord, status: Status) -> Manifest {
+    pub fn new(job: JobRecord, status: Status) -> Manifest {
         let (version, volumes, own_volumes, image, restart_policy, failover, exit) = Default::default();
         Manifest {
             job,

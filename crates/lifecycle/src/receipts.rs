@@ -1,0 +1,57 @@
+//! The rules for a stop or a removal that no job directory records.
+//!
+//! A backup may lack it, and a node that was down would then restart the job. So the node that writes it to the store
+//! keeps a *receipt* on its disk, and writes it again before it registers in a restored store. A job that may have missed
+//! such a command waits until all nodes have registered.
+
+use crate::state::{Intent, Version};
+use crate::stored::{Custody, Entry, Stored};
+
+/// The manifest that a stop or a removal has written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Receipt {
+    /// The job's last version.
+    pub version: Version,
+    /// Whether the job was removed or replaced, and not just stopped.
+    pub is_removed: bool,
+    /// Whether the job had automatic failover. Any other may have outlived the loss of its node.
+    pub fails_over: bool,
+}
+
+/// How a receipt corrects a restored store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Correction {
+    /// The manifest gets [`Intent::Stop`] and this [count of starts](Version::starts). The job's node releases the claim.
+    Stop(u64),
+    /// The receipt replaces the records of an earlier epoch, as [`Custody::Missing`]: the job may be gone by now.
+    Replace,
+    /// The receipt replaces all records, as a tombstone.
+    Bury,
+}
+
+impl Receipt {
+    /// Compares the receipt with the records as the job's node sees them. `has_run_since` is whether that node has
+    /// recorded a later run, which is possible if the receipt's node was forgotten meanwhile.
+    pub fn correct(&self, stored: &Stored, has_run_since: bool) -> Option<Correction> {
+        let Version { epoch, starts, intent, .. } = self.version;
+        let claimed = stored.claim.map(|claim| claim.epoch());
+        let entry = stored.entry.filter(|entry| entry.version.epoch >= epoch);
+        let is_later = claimed.max(entry.map(|entry| entry.version.epoch)) > Some(epoch);
+        if has_run_since || is_later || entry.is_some_and(|entry| entry.custody == Custody::Removed) {
+            return None;
+        }
+        if self.is_removed {
+            let may_run = claimed == Some(epoch) && !self.fails_over && intent != Intent::Remove;
+            return (!may_run).then_some(Correction::Bury);
+        }
+        match stored.entry {
+            // A start after the stop would have begun a new epoch.
+            Some(Entry { version, .. }) if (version.epoch, version.intent) == (epoch, Intent::Run) => {
+                Some(Correction::Stop(starts.max(version.starts)))
+            }
+            Some(entry) if (entry.version.starts, entry.version.intent) >= (starts, intent) => None,
+            _ if entry.is_some() || claimed == Some(epoch) => Some(Correction::Stop(starts)),
+            _ => Some(Correction::Replace),
+        }
+    }
+}
