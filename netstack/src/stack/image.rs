@@ -142,7 +142,6 @@ impl Stack {
             looped,
             scratch: _,
             default_options: _,
-            thawed_at: _,
             idle_acks: _,
             takeover: _,
             delegation: _,
@@ -173,7 +172,6 @@ impl Stack {
         let (mut stack, summaries) = Stack::from_image(image, now, config)?;
         stack.ack_after_thaw(frozen_at, &summaries);
         stack.reset_precopied();
-        stack.thawed_at = Some(frozen_at);
         Ok(stack)
     }
 

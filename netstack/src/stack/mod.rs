@@ -68,9 +68,6 @@ enum Flow {
     TimeWait(u32),
 }
 
-/// The time after a thaw during which segments sent in the pause may still arrive.
-const AFTER_THAW: std::time::Duration = std::time::Duration::from_millis(500);
-
 /// The TCP/IP stack of one host. See the [crate documentation](crate) for how to drive it.
 pub struct Stack {
     config: Config,
@@ -105,8 +102,6 @@ pub struct Stack {
     looped: VecDeque<Vec<u8>>,
     scratch: Scratch,
     default_options: TcpOptions,
-    /// The time of the last [`Stack::thaw`], on the stack's clock.
-    thawed_at: Option<Instant>,
     idle_acks: Option<idle_acks::IdleAcks>,
     takeover: Option<takeover::Stage>,
     delegation: Delegation,
@@ -146,7 +141,6 @@ impl Stack {
             looped: VecDeque::new(),
             scratch: Scratch::default(),
             default_options: TcpOptions::default(),
-            thawed_at: None,
             idle_acks: None,
             takeover: None,
             delegation: Delegation::default(),
@@ -405,12 +399,7 @@ impl Stack {
         let Some(Socket { options, kind: Kind::Connection(connection), .. }) = self.sockets.get(slot) else {
             return;
         };
-        let mut entry = connection.to_time_wait(now, options.reuse());
-        // The peer may have retransmitted its FIN during the pause, and all copies arrive now. The first ACK closes
-        // the peer's connection, and a second would provoke an RST, so start the ACK rate limit.
-        if self.thawed_at.is_some_and(|at| now.since(at) < AFTER_THAW) {
-            entry.acked_at = Some(now);
-        }
+        let entry = connection.to_time_wait(now, options.reuse());
         let ip_fields =
             reply::IpFields { ttl: options.ttl, traffic_class: options.tos, flow_label: connection.flow_label() };
         let (tuple, looped) = (connection.tuple, connection.looped);

@@ -93,6 +93,12 @@ impl TimeWait {
             }
             return Disposition::Drop;
         }
+        // The ACK that began TIME-WAIT closes the peer's socket, so another would provoke an RST. Segments that were
+        // retransmitted while the stack was paused or had no CPU, or that the FIN has overtaken, arrive right after it.
+        let is_old = !segment.has(Flags::SYN) && !wire_before(self.rcv_nxt, segment.seq.wrapping_add(len));
+        if is_old && self.ends_at.since(now) + ACK_INTERVAL > DURATION {
+            return Disposition::Drop;
+        }
         let repeated_fin = segment.has(Flags::FIN) && segment.seq.wrapping_add(len) == self.rcv_nxt;
         if self.may_ack(now) { Disposition::Acknowledge { restart: repeated_fin } } else { Disposition::Drop }
     }

@@ -353,6 +353,7 @@ fn this_side_closes_first() {
         assert_eq!(short(&wire.send(raw(FIN | ACK, 11, 2))), [(ACK, 2, 12, 0)]);
         assert_eq!(wire.stack.connections_without_socket(), (0, 1));
         // In TIME-WAIT a retransmitted FIN is acknowledged again, and an RST is ignored (RFC 1337).
+        wire.wait(Duration::from_millis(500));
         assert_eq!(short(&wire.send(raw(FIN | ACK, 11, 2))), [(ACK, 2, 12, 0)]);
         assert!(wire.send(raw(RST, 12, 0)).is_empty());
         assert_eq!(wire.stack.connections_without_socket(), (0, 1));
@@ -368,7 +369,7 @@ fn this_side_closes_first() {
 }
 
 #[test]
-fn a_fin_retransmitted_during_a_pause_is_acknowledged_once() {
+fn segments_that_were_queued_behind_a_fin_get_no_second_ack() {
     for mut wire in Wire::both() {
         let id = wire.established();
         wire.stack.tcp_shutdown(wire.now, id, Shutdown::Write).unwrap();
@@ -378,9 +379,12 @@ fn a_fin_retransmitted_during_a_pause_is_acknowledged_once() {
         let config = wire.stack.config().clone();
         wire.stack = Stack::thaw(wire.stack.freeze(wire.now), wire.now, config).unwrap();
         wire.take();
+        // A driver may keep a thawed stack paused.
+        wire.wait(Duration::from_secs(1));
         // The first ACK closes the peer's connection, so a second one would provoke an RST.
         assert_eq!(short(&wire.send(raw(FIN | ACK, 1, 2))), [(ACK, 2, 2, 0)]);
         assert!(wire.send(raw(FIN | ACK, 1, 2)).is_empty());
+        assert!(wire.send(raw(ACK, 1, 2)).is_empty());
         // A peer that missed the ACK retransmits its FIN later.
         wire.wait(Duration::from_secs(1));
         assert_eq!(short(&wire.send(raw(FIN | ACK, 1, 2))), [(ACK, 2, 2, 0)]);

@@ -242,6 +242,8 @@ fn time_wait_acknowledges_a_late_fin(fixture: &Fixture) {
     let link = Wire::open(fixture, own.port(), remote.server);
     in_time_wait(fixture, &mut remote, stream, &number);
     let fin = link.last_with(wire::FIN, own).expect("the client's FIN passed its link");
+    // An earlier copy would count as one that was queued behind the first.
+    std::thread::sleep(std::time::Duration::from_millis(500));
     // Retransmit the FIN, as if its ACK had been lost. A stack that had lost the connection would send a reset.
     link.send_again(fixture, &fin, "A");
     let response = link.next_from(remote.server).expect("a response to the late FIN");

@@ -210,6 +210,8 @@ fn time_wait(family: Family) -> Fixture {
     let mut fixture = fin_wait_2(family);
     assert_eq!(fixture.wire.send(raw(FIN | ACK, 1, 2)).len(), 1);
     fixture.seq = 2;
+    // Until then, old segments get no second ACK.
+    fixture.wire.wait(std::time::Duration::from_millis(500));
     assert_eq!(fixture.wire.stack.connections_without_socket(), (0, 1));
     fixture
 }
