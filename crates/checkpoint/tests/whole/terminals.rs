@@ -64,13 +64,13 @@ def fill(fd, text):
         time.sleep(0.001)
     return sent
 def fill_up(fd, other):
-    "The other end has all it takes, and the kernel keeps what it can in blocks of 512 and 3584 bytes."
+    "The other end has all it takes, and the kernel keeps what it can in blocks of 2048, 3584 and 512 bytes."
     sent = b"".join(bytes(os.write(fd, bytes(size))) for size in [256] * 15 + [255])
     wait_for(lambda: struct.unpack("i", fcntl.ioctl(other, termios.FIONREAD, bytes(4))) == (4095,))
-    every = bytes(range(256))
-    for _ in range(8):
-        sent += every[:os.write(fd, every)]
-    return sent + fill(fd, every * 7) + fill(fd, every)
+    for piece in map(os.urandom, [1024] * 2 + [1792] * 10 + [256] * 66):
+        wait_for(lambda: failure(os.write, fd, piece) == len(piece))
+        sent += piece
+    return sent
 def fields(pid):
     "Session, terminal and foreground."
     return open(f"/proc/{pid}/stat").read().rsplit(")", 1)[1].split()[3:6]
@@ -179,7 +179,7 @@ fn content() -> Outcome {
         expect(&mut job, &format!("until({other}, sent) == sent"), "True")?;
         // The maximum that any write pattern can queue, which requires the kernel to have allocated many blocks before.
         run(&mut job, &[&format!("sent = fill({end}, every)"), &format!("until({other}, sent)")])?;
-        run(&mut job, &[&format!("sent = fill_up({end}, {other})"), "len(sent) > 38000 or 1/0"])?;
+        run(&mut job, &[&format!("sent = fill_up({end}, {other})"), "len(sent) == 40959 or 1/0"])?;
         abort_then_migrate(&mut job)?;
         expect(&mut job, &format!("until({other}, sent) == sent"), "True")?;
         run(&mut job, &[&format!("os.set_blocking({end}, True)")])?;

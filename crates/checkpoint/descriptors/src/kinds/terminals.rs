@@ -7,7 +7,7 @@ use checkpoint_model::image::descriptors::{Kind, TerminalFile};
 use checkpoint_model::image::terminals::{LiveTerminal, QueuedData, TerminalEnd, TerminalImage};
 use checkpoint_model::obstacles::cause::Cause;
 use checkpoint_sandbox::terminals;
-use checkpoint_sandbox::terminals::content::PtyPair;
+use checkpoint_sandbox::terminals::content::{self, PtyPair};
 use sys::fd::{self, tty};
 use sys::libc;
 
@@ -171,6 +171,9 @@ fn live(master: BorrowedFd<'_>, number: u32, view: &ScanContext<'_>) -> Result<L
         tracing::error!(%error, terminal = number, "can't put back a terminal's buffered data; some of it is lost");
     }
     taken.and(put)?;
+    if !content::fits_new_terminal(&waiting) {
+        return Err(DumpError::Blocked(Cause::TerminalOverfull { number }));
+    }
     Ok(LiveTerminal {
         session,
         modes,

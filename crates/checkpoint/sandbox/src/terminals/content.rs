@@ -30,10 +30,14 @@ const SMALL_BLOCK: usize = 256;
 /// The memory limit of a pseudo-terminal (`tty_buffer_set_limit`). Blocks are allocated until they hold twice as many
 /// bytes.
 const LIMIT: usize = 8192;
-/// The bytes written to small blocks first, so that the last large block is allocated just as the limit is reached.
-const INITIAL_BYTES: usize = 2 * (LIMIT % BLOCK);
-/// The capacity of all small blocks that can be allocated, minus [`INITIAL_BYTES`].
-const SMALL_BLOCKS: usize = 2 * (LIMIT + SMALL_BLOCK) - INITIAL_BYTES;
+/// The size of the first block, with which the last large block is allocated just as the limit is reached.
+const FIRST_BLOCK: usize = LIMIT % BLOCK;
+/// The capacity of that block and of all large ones.
+const LARGE_BLOCKS: usize = 2 * (LIMIT + BLOCK);
+/// The capacity of all small blocks that can be allocated.
+const SMALL_BLOCKS: usize = 2 * (LIMIT + SMALL_BLOCK);
+/// The most that can be queued in one direction of a new terminal.
+const MAXIMUM: usize = CAPACITY + LARGE_BLOCKS + SMALL_BLOCKS;
 /// The timeout and polling interval when waiting for the kernel to deliver written data. A kernel worker does that, and
 /// on a busy node it can be delayed by most of a second. There is no completion signal, but space always becomes
 /// available.
@@ -48,6 +52,17 @@ pub struct PtyPair<'a> {
     pub slave: BorrowedFd<'a>,
     /// The modes to leave the terminal in.
     pub modes: Modes,
+}
+
+/// Whether a new terminal can hold this data. A used one may hold more, because it gains a small block whenever an
+/// allocation races with the release of another.
+pub fn fits_new_terminal(queued: &QueuedData) -> bool {
+    queued.output.len().max(input_length(queued)) <= MAXIMUM
+}
+
+fn input_length(queued: &QueuedData) -> usize {
+    let lines: usize = queued.lines.iter().map(|line| line.data.len() + usize::from(line.ended)).sum();
+    lines + queued.rest.len() + queued.unseen.len()
 }
 
 fn is_canonical(modes: &Modes) -> bool {
@@ -153,7 +168,20 @@ impl PtyPair<'_> {
 
     /// Queues the data in the terminal, and restores its modes.
     pub fn put(&self, queued: &QueuedData) -> io::Result<()> {
+        let flags = fd::status_flags(self.master)?;
+        fd::set_status_flags(self.master, flags | libc::O_NONBLOCK)?;
+        let filled = self.fill(queued);
+        filled.and(fd::set_status_flags(self.master, flags))
+    }
+
+    fn fill(&self, queued: &QueuedData) -> io::Result<()> {
         tty::set_modes(self.slave, &self.plain())?;
+        if queued.output.len() > LIMIT {
+            make_small_blocks(self.slave, self.master)?;
+        }
+        if input_length(queued) > LIMIT {
+            make_small_blocks(self.master, self.slave)?;
+        }
         write_all(self.slave, self.master, &queued.output, CAPACITY)?;
         let late = self.put_input(queued)?;
         if queued.stopped == Some(Stop::Character) {
@@ -161,13 +189,7 @@ impl PtyPair<'_> {
             tty::type_byte(self.slave, STOP)?;
         }
         tty::set_modes(self.slave, &self.modes)?;
-        if !late.is_empty() {
-            let flags = fd::status_flags(self.master)?;
-            fd::set_status_flags(self.master, flags | libc::O_NONBLOCK)?;
-            let written = write_all(self.master, self.slave, &late, 0);
-            fd::set_status_flags(self.master, flags)?;
-            written?;
-        }
+        write_all(self.master, self.slave, &late, 0)?;
         if queued.stopped == Some(Stop::Call) {
             tty::set_output_stopped(self.slave, true)?;
         }
@@ -211,30 +233,26 @@ impl PtyPair<'_> {
 /// buffers, which are filled so that they hold as much as any write pattern could have queued.
 fn write_all(to: BorrowedFd<'_>, other: BorrowedFd<'_>, data: &[u8], taken: usize) -> io::Result<()> {
     let (taken, mut kept) = data.split_at(taken.min(data.len()));
-    if kept.len() > LIMIT {
-        make_small_blocks(to, other, !taken.is_empty())?;
-    }
     write_pieces(to, taken, SMALL_BLOCK)?;
     poll_until(taken.len(), || Ok(fd::bytes_waiting(other)? >= taken.len()))?;
     if kept.len() > SMALL_BLOCKS {
-        let (first, rest) = kept.split_at(INITIAL_BYTES);
-        let (large, rest) = rest.split_at(rest.len().saturating_sub(SMALL_BLOCKS).next_multiple_of(BLOCK));
-        write_pieces(to, first, SMALL_BLOCK)?;
+        let (first, rest) = kept.split_at(2 * FIRST_BLOCK);
+        let excess = rest.len().saturating_sub(SMALL_BLOCKS).next_multiple_of(BLOCK);
+        let (large, rest) = rest.split_at(excess.min(LARGE_BLOCKS - first.len()));
+        write_pieces(to, first, FIRST_BLOCK)?;
         write_pieces(to, large, BLOCK)?;
         kept = rest;
     }
     write_pieces(to, kept, SMALL_BLOCK)
 }
 
-/// Makes the kernel allocate the maximum number of small blocks, all of them empty.
-fn make_small_blocks(to: BorrowedFd<'_>, other: BorrowedFd<'_>, is_empty: bool) -> io::Result<()> {
+/// Makes the kernel allocate the maximum number of small blocks, all of them empty. Nothing may be queued yet.
+fn make_small_blocks(to: BorrowedFd<'_>, other: BorrowedFd<'_>) -> io::Result<()> {
     // Two passes, because the block in use at the start may be a large one.
     for _ in 0..2 {
         while write_piece(to, &[0; SMALL_BLOCK])? > 0 {}
         tty::discard_output(to)?;
-        if is_empty {
-            tty::discard_input(other)?;
-        }
+        tty::discard_input(other)?;
     }
     Ok(())
 }
@@ -271,4 +289,47 @@ fn poll_until(length: usize, mut holds: impl FnMut() -> io::Result<bool>) -> io:
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::os::fd::AsFd;
+
+    use super::*;
+
+    fn bytes(length: usize) -> ByteBuf {
+        ByteBuf::from(Vec::from_iter((1..=251).cycle().take(length)))
+    }
+
+    /// Queues the data in a new raw terminal, and drains it.
+    fn round_trip(queued: &QueuedData) -> QueuedData {
+        let master = File::options().read(true).write(true).open(crate::terminals::PTMX).unwrap();
+        tty::set_locked(master.as_fd(), false).unwrap();
+        let slave = tty::open_slave(master.as_fd(), libc::O_RDWR | libc::O_NOCTTY | libc::O_NONBLOCK).unwrap();
+        let modes = tty::modes(slave.as_fd()).unwrap();
+        let mut pair = PtyPair { master: master.as_fd(), slave: slave.as_fd(), modes };
+        pair.modes = pair.plain();
+        pair.put(queued).unwrap();
+        let mut taken = QueuedData::default();
+        pair.take(&mut taken).unwrap();
+        taken
+    }
+
+    #[test]
+    fn output_of_any_length_up_to_the_maximum_fits() {
+        for length in (0..=MAXIMUM).rev().step_by(1021) {
+            let queued = QueuedData { output: bytes(length), ..QueuedData::default() };
+            assert!(fits_new_terminal(&queued) && round_trip(&queued) == queued, "{length}");
+        }
+        assert!(!fits_new_terminal(&QueuedData { output: bytes(MAXIMUM + 1), ..QueuedData::default() }));
+    }
+
+    #[test]
+    fn input_that_the_kernel_had_yet_to_deliver_is_unchanged() {
+        for length in [1, LIMIT + 1, MAXIMUM - CAPACITY] {
+            let taken = round_trip(&QueuedData { unseen: bytes(length), ..QueuedData::default() });
+            assert!(taken.rest.iter().chain(&taken.unseen).eq(&bytes(length)), "{length}");
+        }
+    }
 }

@@ -172,6 +172,7 @@ impl Cause {
             Cause::TerminalMasterOneWay { .. } => ("terminal_master_one_way", close()),
             Cause::TerminalUnopened { .. } => ("terminal_unopened", Retry),
             Cause::TerminalStatusUnread { .. } => ("terminal_status_unread", Retry),
+            Cause::TerminalOverfull { .. } => ("terminal_overfull", Retry),
             Cause::TerminalLineDiscipline { .. } => ("terminal_line_discipline", close()),
 
             Cause::UnixServerOutside { server: UnixAddress::Unnamed } => ("unix_server_outside", one_job('&')),

@@ -169,6 +169,8 @@ pub enum Cause {
     TerminalUnopened { number: u32 },
     #[error("terminal {number}, which has an unread status change (TIOCPKT)")]
     TerminalStatusUnread { number: u32 },
+    #[error("terminal {number}, which holds more unread data than a new one can")]
+    TerminalOverfull { number: u32 },
     #[error("terminal {number}, whose line discipline isn't N_TTY")]
     TerminalLineDiscipline { number: u32 },
 
