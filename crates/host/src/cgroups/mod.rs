@@ -258,7 +258,7 @@ pub fn remove_everywhere(group: &Path) -> io::Result<()> {
     if is_populated(group) {
         return Err(io::ErrorKind::ResourceBusy.into());
     }
-    cgroup_namesakes(group).chain([group.to_owned()]).filter(|it| it.exists()).try_for_each(|it| remove(&it))
+    cgroup_namesakes(group).chain([group.to_owned()]).try_for_each(|it| remove(&it))
 }
 
 fn is_populated(group: &Path) -> bool {
@@ -576,14 +576,23 @@ fn remove_unpopulated(group: &Path) -> io::Result<()> {
 }
 
 /// Removes a cgroup and its descendants, including any that the job has created.
+///
+/// The daemon and the lender of a cgroup may do so at the same time, so one that has disappeared counts as removed.
 fn remove(group: &Path) -> io::Result<()> {
+    match remove_children(group).and_then(|()| fs::remove_dir(group)) {
+        Err(error) if matches!(error.raw_os_error(), Some(sys::libc::ENOENT | sys::libc::ENODEV)) => Ok(()),
+        other => other,
+    }
+}
+
+fn remove_children(group: &Path) -> io::Result<()> {
     for entry in fs::read_dir(group)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             remove(&entry.path())?;
         }
     }
-    fs::remove_dir(group)
+    Ok(())
 }
 
 /// Whether systemd has delegated this cgroup; see "Delegation" in systemd's CGROUP_DELEGATION.md.
@@ -614,6 +623,18 @@ mod tests {
         let part = MOUNTS.replace("0:26 / ", "0:26 /outer ");
         assert_eq!(group("0::/outer/x\n", &part).as_deref(), Some("/sys/fs/cgroup/x"));
         assert_eq!(group("0::/other\n", &part), None);
+    }
+
+    #[test]
+    fn a_cgroup_is_removed_while_another_thread_removes_its_child() {
+        let parent = std::env::temp_dir().join(format!("migd-cgroup-race-{}", std::process::id()));
+        let child = parent.join("job");
+        (0..500).for_each(|number| fs::create_dir_all(child.join(number.to_string())).unwrap());
+        std::thread::scope(|scope| {
+            scope.spawn(|| remove_everywhere(&child).unwrap());
+            remove_everywhere(&parent).unwrap();
+        });
+        assert!(!parent.exists());
     }
 
     #[test]
