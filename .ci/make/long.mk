@@ -138,7 +138,7 @@ containers: build test-packages ## Migrate five servers from container images, c
 # The directory of the VM image, and the cases to run (default: all).
 MACHINES ?= $(HOME)/.cache/migd/machines
 CASES ?=
-MACHINE_PACKAGES := qemu-system-x86 mmdebstrap e2fsprogs openssh-client postgresql-client python3 iproute2 etcd-server liblucene8-java busybox-static libfaketime
+MACHINE_PACKAGES := qemu-system-x86 qemu-utils mmdebstrap e2fsprogs openssh-client postgresql-client python3 iproute2 etcd-server liblucene8-java busybox-static libfaketime
 
 machines: deb $(if $(filter kubernetes,$(or $(CASES),kubernetes)),kubernetes-image) ## Test the package on VMs: kernels, CPUs, firewalls, reboots (needs root, takes hours, run it alone; CASES="alike update")
 	@.ci/packages $(MACHINE_PACKAGES) $(IMAGE_PACKAGES)

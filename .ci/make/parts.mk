@@ -127,10 +127,11 @@ part-containers:
 	tests/images/build $(IMAGES)
 	IMAGES=$(abspath $(IMAGES)) ROUND_TRIPS=$(or $(ROUND_TRIPS),2) $(SLOW_TESTS)
 
+# CLUSTERS=N runs that many tests at once.
 part-kubernetes: build-kubernetes
 	@tests/kubernetes/cluster tools || $(call skip,can't install Kubernetes: see tests/kubernetes/tools)
 	$(MAKE) $(MIGD_FOURTH)-kubernetes
-	$(WITH_RELEASES) $(SLOW_TESTS) --threads=1
+	$(WITH_RELEASES) $(SLOW_TESTS) --threads=$(or $(CLUSTERS),1)
 
 part-releases:
 	@for commit in $(MISSING_RELEASES); do git cat-file -e $$commit || $(call skip,the history lacks commit $$commit); done
@@ -150,6 +151,7 @@ part-unprivileged: test-packages helm
 part-old-kernel:
 	CI= $(MAKE) old-kernel
 
+# It resumes after the cases that have passed at this commit.
 part-machines:
 	@[ -e $(MACHINES)/disk.img ] || $(call skip,no VM image: run 'make machines' once)
-	$(MAKE) machines
+	PASSED_CASES=$(SKIP_FILE:.skipped=.cases) $(MAKE) machines

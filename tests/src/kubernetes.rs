@@ -13,7 +13,8 @@ use sys::namespaces::netns::NetNamespace;
 
 use crate::fixture::{binary, text};
 
-/// The cluster of all tests. They take turns, so the next one can remove what a killed one has left.
+/// The tests' clusters have this name and the number of their slot in nextest. The tests of one slot take turns, so the
+/// next one can remove what a killed one has left.
 const LAB: &str = "test";
 
 /// Nodes `a`, `b`, ..., the control plane `cp` and the outside host `client`, with a namespace for the test.
@@ -42,7 +43,8 @@ impl Cluster {
     pub fn without_chart(settings: &[(&str, &str)]) -> Cluster {
         let reused = std::env::var("KUBE_REUSE").ok();
         let is_reused = reused.is_some();
-        let lab = reused.unwrap_or_else(|| LAB.to_owned());
+        let lab =
+            reused.unwrap_or_else(|| LAB.to_owned() + &std::env::var("NEXTEST_TEST_GLOBAL_SLOT").unwrap_or_default());
         let turn = std::fs::File::create(format!("/run/kube-{lab}.lock")).expect("the tests run as root");
         turn.lock().expect("a lock");
         let cluster = Cluster { lab, namespace: format!("test-{}", nanoseconds()), is_reused, _turn: turn };
