@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use crate::Fixture;
 
-/// Runs functions that take a `&Fixture`, as [`run`](crate::cases::run) does: `cases!(&fixture; first, second)`.
+/// Runs functions that take a `&Fixture`, as [`run`] does: `cases!(&fixture; first, second)`.
 #[macro_export]
 macro_rules! cases {
     ($fixture:expr; $($case:ident),+ $(,)?) => {

@@ -14,7 +14,7 @@ use lab::{Lab, Moved, call};
 use sys::namespaces::netns::NetNamespace;
 
 use crate::processes;
-use crate::wait::{Poll, eventually};
+use crate::wait::{Poll, eventually, wait_or_explain};
 
 /// A redis without persistence that listens on [`REDIS_PORT`] of all its addresses.
 pub const REDIS: [&str; 10] =
@@ -260,13 +260,22 @@ impl Fixture {
         command
     }
 
+    /// Runs `migd` for a node. The command may fail.
+    ///
+    /// # Panics
+    /// When it doesn't start.
+    #[must_use]
+    pub fn try_migd(&self, node: &str, arguments: &[&str]) -> Output {
+        self.migd(node, arguments).output().expect("migd starts")
+    }
+
     /// Runs `migd` for a node and returns its standard output.
     ///
     /// # Panics
     /// When it fails.
     #[must_use]
     pub fn migd_output(&self, node: &str, arguments: &[&str]) -> String {
-        let output = self.migd(node, arguments).output().expect("migd starts");
+        let output = self.try_migd(node, arguments);
         assert!(output.status.success(), "migd {arguments:?}: {}\n{}", output.status, text(&output.stderr));
         text(&output.stdout)
     }
@@ -278,6 +287,22 @@ impl Fixture {
             Ok(Output { stdout, stderr, .. }) => text(&stdout) + &text(&stderr),
             Err(error) => error.to_string(),
         }
+    }
+
+    /// A job as node A lists it.
+    ///
+    /// # Panics
+    /// When it isn't listed.
+    #[must_use]
+    pub fn job(&self, name: &str) -> JobView {
+        let jobs = self.lab.jobs("A").unwrap_or_else(|error| panic!("{error:#}"));
+        jobs.into_iter().find(|job| job.name == name).unwrap_or_else(|| panic!("{name} is not listed"))
+    }
+
+    /// As [`wait_until`](crate::wait::wait_until), with the logs in its message.
+    #[track_caller]
+    pub fn wait_until(&self, what: &str, holds: impl FnMut() -> bool) {
+        wait_or_explain(|| format!("timed out waiting until {what}\n{}", self.state_logs()), holds);
     }
 
     /// Waits until a job has written something that contains `words`.
@@ -303,8 +328,7 @@ impl Fixture {
     pub fn wait_for_end(&self, name: &str) -> Exit {
         let poll = Poll::start();
         loop {
-            let jobs = self.lab.jobs("A").unwrap_or_else(|error| panic!("{error:#}"));
-            let job = jobs.into_iter().find(|job| job.name == name).unwrap_or_else(|| panic!("{name} is not listed"));
+            let job = self.job(name);
             if let Some(exit) = job.exit {
                 return exit;
             }

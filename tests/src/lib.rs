@@ -4,6 +4,7 @@
 //! taken.
 
 pub mod cases;
+pub mod cli;
 pub mod counter;
 pub mod datagrams;
 pub mod figures;
@@ -11,7 +12,6 @@ pub mod fixture;
 pub mod image;
 pub mod iperf;
 pub mod kubernetes;
-pub mod line;
 pub mod load;
 pub mod nodes;
 pub mod pattern;

@@ -3,7 +3,8 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use crate::fixture::{Fixture, text};
+use crate::cli::expect;
+use crate::fixture::Fixture;
 
 /// The program.
 pub const SOURCE: &str = include_str!("../programs/evaluate.py");
@@ -72,27 +73,5 @@ impl Python {
         // This returns when the job's record is gone.
         expect(fixture, "A", &["logs", "-f", &self.name], 0);
         expect(fixture, "A", &["rm", &self.name], 0);
-    }
-}
-
-/// Runs `migd` for a node, and returns its standard output and error.
-///
-/// # Panics
-/// When it exits with another status.
-pub fn expect(fixture: &Fixture, node: &str, arguments: &[&str], status: i32) -> String {
-    let output = fixture.migd(node, arguments).current_dir("/").output().expect("migd starts");
-    let both = text(&output.stdout) + &text(&output.stderr);
-    assert_eq!(output.status.code(), Some(status), "migd {arguments:?}: {both}\n{}", fixture.state_logs());
-    both
-}
-
-/// Asserts that a text contains each of these phrases.
-///
-/// # Panics
-/// When it doesn't.
-#[track_caller]
-pub fn assert_says(text: &str, phrases: &[&str]) {
-    for phrase in phrases {
-        assert!(text.contains(phrase), "{phrase:?} is missing in: {text}");
     }
 }

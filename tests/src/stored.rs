@@ -11,8 +11,8 @@ use api::{JobView, unix_ms};
 use lab::{Spec, unique_name};
 
 use crate::Setup;
+use crate::cli::succeeds;
 use crate::fixture::{Fixture, binary, text};
-use crate::wait::eventually;
 
 /// From Debian's package `libfaketime`.
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
@@ -102,24 +102,10 @@ impl Drop for FakeClocks {
     }
 }
 
-/// Waits until a condition holds. A timeout shows the nodes' logs.
-#[track_caller]
-pub fn wait_until(fixture: &Fixture, what: &str, mut holds: impl FnMut() -> bool) {
-    eventually(|| {
-        holds().then_some(()).ok_or_else(|| format!("timed out waiting until {what}\n{}", fixture.state_logs()))
-    });
-}
-
-/// Runs `migd` for a node, and returns whether it succeeded.
-#[must_use]
-pub fn succeeds(fixture: &Fixture, node: &str, arguments: &[&str]) -> bool {
-    fixture.migd(node, arguments).output().expect("migd starts").status.success()
-}
-
 /// Starts a node's daemon, and waits until it has joined the cluster.
 pub fn start(fixture: &mut Fixture, node: &str) {
     fixture.lab.restart_daemon(node).unwrap_or_else(|error| panic!("{error:#}"));
-    wait_until(fixture, &format!("node {node} has joined"), || succeeds(fixture, node, &["addr", "ls"]));
+    fixture.wait_until(&format!("node {node} has joined"), || succeeds(fixture, node, &["addr", "ls"]));
 }
 
 /// All jobs by name, as node A lists them.

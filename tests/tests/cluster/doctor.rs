@@ -11,7 +11,7 @@ use tests::nodes::nft;
 
 /// The findings and the exit status of `migd doctor` on a node.
 fn examine(fixture: &Fixture, at: &str, arguments: &[&str]) -> (Vec<Finding>, Option<i32>) {
-    let output = fixture.migd(at, &[&["doctor", "--json"], arguments].concat()).output().expect("migd starts");
+    let output = fixture.try_migd(at, &[&["doctor", "--json"], arguments].concat());
     let report: DoctorReport = serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|error| panic!("{error}: {}{}", text(&output.stdout), text(&output.stderr)));
     (report.findings, output.status.code())

@@ -1,11 +1,11 @@
 //! Nodes are drained one after the other, while a client keeps a connection to each job.
 
-use std::process::Output;
 use std::time::{Duration, Instant};
 
 use api::{DrainReport, DrainState, JobView};
+use tests::cli::streams;
 use tests::counter::Counter;
-use tests::fixture::{REDIS, REDIS_PORT, text};
+use tests::fixture::{REDIS, REDIS_PORT};
 use tests::load::redis;
 use tests::python::Python;
 use tests::wait::TIMEOUT;
@@ -15,14 +15,6 @@ const NODES: [&str; 3] = ["A", "B", "C"];
 
 fn jobs(fixture: &Fixture) -> Vec<JobView> {
     fixture.lab.jobs("A").unwrap_or_else(|error| panic!("{error:#}"))
-}
-
-/// Runs `migd` at a node and checks its exit status.
-fn migd(fixture: &Fixture, at: &str, arguments: &[&str], status: i32) -> (String, String) {
-    let Output { status: found, stdout, stderr } = fixture.migd(at, arguments).output().expect("migd starts");
-    let (stdout, stderr) = (text(&stdout), text(&stderr));
-    assert_eq!(found.code(), Some(status), "{arguments:?}: {stdout}{stderr}\n{}", fixture.state_logs());
-    (stdout, stderr)
 }
 
 #[test]
@@ -39,7 +31,7 @@ fn connections_outlive_a_round_of_drains() {
     fixture.move_process("four", "A", "B");
     for (drained, at) in NODES.into_iter().zip(["B", "B", "A"]) {
         count();
-        let (stdout, _) = migd(&fixture, at, &["drain", drained, "--json"], 0);
+        let (stdout, _) = streams(&fixture, at, &["drain", drained, "--json"], 0);
         let report: DrainReport = serde_json::from_str(&stdout).expect("a report");
         assert!(report.jobs.iter().all(|job| job.state == DrainState::Moved), "{report:?}");
         count();
@@ -50,7 +42,7 @@ fn connections_outlive_a_round_of_drains() {
             assert!(job.node != drained && job.home.is_none(), "{job:?}");
         }
         fixture.wait_until_empty(drained);
-        let (_, refusal) = migd(&fixture, drained, &["run", "-d", "--", "true"], 125);
+        let (_, refusal) = streams(&fixture, drained, &["run", "-d", "--", "true"], 125);
         assert!(refusal.contains("drained") && refusal.contains(&format!("migd undrain {drained}")), "{refusal}");
         assert!(fixture.migd_output(at, &["nodes"]).contains("up, drained"));
         let _ = fixture.migd_output(at, &["undrain", drained]);
@@ -67,7 +59,7 @@ fn home_routed_sockets_are_moved_and_obstacles_are_reported() {
     let mut counter = Counter::new(&fixture, server);
     fixture.move_process("redis", "A", "B");
     counter.steps(10);
-    let (lines, _) = migd(&fixture, "B", &["drain", "A"], 0);
+    let (lines, _) = streams(&fixture, "B", &["drain", "A"], 0);
     assert!(lines.contains("redis") && lines.contains("moved"), "{lines}");
     counter.steps(10);
     assert_eq!(
@@ -83,14 +75,14 @@ fn home_routed_sockets_are_moved_and_obstacles_are_reported() {
         assert!(Instant::now() < deadline, "it makes its namespace");
         std::thread::sleep(Duration::from_millis(50));
     }
-    let (_, dry) = migd(&fixture, "A", &["drain", "--dry-run", "B"], 3);
-    let (_, refusal) = migd(&fixture, "A", &["drain", "B"], 3);
+    let (_, dry) = streams(&fixture, "A", &["drain", "--dry-run", "B"], 3);
+    let (_, refusal) = streams(&fixture, "A", &["drain", "B"], 3);
     for said in [&dry, &refusal] {
         assert!(said.contains("boxed") && said.contains("namespace") && said.contains("remedy: "), "{said}");
     }
     assert!(jobs(&fixture).iter().all(|job| job.node == "B"), "nothing was moved");
     let _ = fixture.run("B", "free", &["sleep", "1000"]);
-    let (_, left) = migd(&fixture, "A", &["drain", "--keep-going", "B"], 4);
+    let (_, left) = streams(&fixture, "A", &["drain", "--keep-going", "B"], 4);
     assert!(left.contains("1 job left on node B"), "{left}");
     assert!(jobs(&fixture).iter().all(|job| (job.node == "A") == (job.name != "boxed")));
     counter.steps(10);
@@ -101,6 +93,6 @@ fn the_notes_of_a_migration_are_shown() {
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "watcher", &[]);
     job.run("fcntl.fcntl(os.open('/usr', os.O_RDONLY), fcntl.F_NOTIFY, fcntl.DN_RENAME)");
-    let (_, notes) = migd(&fixture, "B", &["drain", "A"], 0);
+    let (_, notes) = streams(&fixture, "B", &["drain", "A"], 0);
     assert!(notes.lines().any(|line| line.contains("note: watcher: ") && line.contains("F_NOTIFY")), "{notes}");
 }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use api::{Event, JobEntry, JobState, request, unix_ms};
 use lab::{Spec, call, unique_name};
 use serde_json::Value;
+use tests::cli::output_on;
 use tests::fixture::{REDIS_PORT, text};
 use tests::nodes::nft;
 use tests::postgresql::{self, query};
@@ -32,13 +33,9 @@ fn cluster() -> Fixture {
     Setup::default().nodes(3).short_timing().up()
 }
 
-fn migd(fixture: &Fixture, node: &str, line: &str) -> String {
-    fixture.migd_output(node, &Vec::from_iter(line.split_whitespace()))
-}
-
 /// Both output streams of a command that may fail.
 fn said(fixture: &Fixture, node: &str, line: &str) -> String {
-    let output = fixture.migd(node, &Vec::from_iter(line.split_whitespace())).output().expect("migd starts");
+    let output = fixture.try_migd(node, &Vec::from_iter(line.split_whitespace()));
     text(&output.stdout) + &text(&output.stderr)
 }
 
@@ -81,7 +78,7 @@ fn redis(fixture: &Fixture, address: Ipv4Addr, command: &str) -> u64 {
 /// Starts a redis that has the key `early` in a stale copy on node C, and runs on node B.
 fn start_redis(fixture: &Fixture, options: &str, directory: &str) -> JobEntry {
     let options = format!("{options} --failover auto -p {REDIS_PORT}");
-    migd(fixture, "C", &format!("run -d --name {JOB} -w / {options} -- {REDIS} --dir {directory}"));
+    output_on(fixture, "C", &format!("run -d --name {JOB} -w / {options} -- {REDIS} --dir {directory}"));
     redis(fixture, await_job(fixture, "A", |_| true).address, "INCR early");
     fixture.move_job(JOB, "C", "B");
     await_witness(fixture, "B")
@@ -132,23 +129,23 @@ fn a_job_fails_over_and_its_node_keeps_the_newer_data() {
         assert!(refusal.contains(remedy), "{refusal}");
     }
     let kept = fail_over_and_return(&mut fixture, "data:/mnt", "/mnt", false);
-    migd(&fixture, "B", &format!("run --rm -w / -v {kept}:/mnt:ro -- grep -r late /mnt"));
-    migd(&fixture, "A", &format!("volume rm {kept}"));
+    output_on(&fixture, "B", &format!("run --rm -w / -v {kept}:/mnt:ro -- grep -r late /mnt"));
+    output_on(&fixture, "A", &format!("volume rm {kept}"));
 }
 
 #[test]
 #[ignore = "slow: waits for a lease"]
 fn a_replaced_run_is_listed_but_has_lost_its_name() {
     let mut fixture = cluster();
-    migd(&fixture, "B", &format!("run -d --name {JOB} -w / --failover auto -- sleep 1000"));
+    output_on(&fixture, "B", &format!("run -d --name {JOB} -w / --failover auto -- sleep 1000"));
     let old = await_witness(&fixture, "B");
     fixture.lab.cut_power("B").unwrap();
     await_job(&fixture, "A", |job| job.id != old.id);
     fixture.reboot("B");
     wait_until("the old run is listed", || said(&fixture, "A", "ps -a").contains("replaced, lost"));
-    migd(&fixture, "A", &format!("rm -f {JOB}"));
+    output_on(&fixture, "A", &format!("rm -f {JOB}"));
     assert!(said(&fixture, "A", &format!("stop {JOB}")).contains("there is no job"));
-    migd(&fixture, "A", &format!("rm {}", old.id));
+    output_on(&fixture, "A", &format!("rm {}", old.id));
 }
 
 #[test]
@@ -156,7 +153,7 @@ fn a_replaced_run_is_listed_but_has_lost_its_name() {
 fn a_node_that_fails_during_a_migration_keeps_the_newer_data() {
     let mut fixture = cluster();
     let kept = fail_over_and_return(&mut fixture, "data:/mnt", "/mnt", true);
-    migd(&fixture, "B", &format!("run --rm -w / -v {kept}:/mnt:ro -- grep -r late /mnt"));
+    output_on(&fixture, "B", &format!("run --rm -w / -v {kept}:/mnt:ro -- grep -r late /mnt"));
 }
 
 #[test]
@@ -206,7 +203,7 @@ fn a_job_waits_if_its_copies_are_too_old() {
             (output.contains("can't fail over") && output.contains("--allow-stale")).then_some(()).ok_or(output)
         });
     }
-    migd(&fixture, "A", &format!("start {JOB} --allow-stale 5m"));
+    output_on(&fixture, "A", &format!("start {JOB} --allow-stale 5m"));
     assert_eq!(redis(&fixture, old.address, "EXISTS early"), 1);
 }
 
@@ -303,7 +300,7 @@ fn a_node_that_sends_nothing_stops_a_job_that_has_migrated_to_it() {
 fn a_stopped_daemon_loses_a_job_that_got_the_option_later() {
     let updated = |fixture: &mut Fixture| {
         let writer = Writer::start(fixture, "B", JOB, "");
-        migd(fixture, "A", &format!("update --failover auto {JOB}"));
+        output_on(fixture, "A", &format!("update --failover auto {JOB}"));
         writer
     };
     never_runs_twice(updated, |it| processes::stop(it.daemon("B")), |it| processes::go_on(it.daemon("B")));
@@ -331,9 +328,9 @@ fn a_stopped_shim_loses_a_job_that_runs_without_it() {
 #[ignore = "slow: waits for a lease"]
 fn a_job_keeps_a_lease_through_post_copy_and_an_upgrade() {
     let changed = |fixture: &mut Fixture| {
-        migd(fixture, "C", &format!("run -d --name {JOB} -w / --failover auto -- sleep 1000"));
+        output_on(fixture, "C", &format!("run -d --name {JOB} -w / --failover auto -- sleep 1000"));
         await_witness(fixture, "C");
-        migd(fixture, "A", &format!("move {JOB} B --post-copy"));
+        output_on(fixture, "A", &format!("move {JOB} B --post-copy"));
         await_witness(fixture, "B");
         Writer::with_command(fixture, "B", JOB, &format!("upgrade --hold {JOB}"))
     };
@@ -374,7 +371,7 @@ fn a_job_survives_the_loss_of_the_store_or_its_witness_and_a_restart_of_its_daem
     fixture.reboot("C");
     await_witness(&fixture, "B");
 
-    migd(&fixture, "A", &format!("update --failover manual {JOB}"));
+    output_on(&fixture, "A", &format!("update --failover manual {JOB}"));
     await_job(&fixture, "A", |job| job.service.witness.is_none());
     fixture.lab.kill_daemon("B").unwrap();
     sleep(EXPIRY);
@@ -385,7 +382,7 @@ fn a_job_survives_the_loss_of_the_store_or_its_witness_and_a_restart_of_its_daem
 #[ignore = "slow: waits for a lease"]
 fn a_job_that_was_not_replaced_restarts_on_its_node() {
     let mut fixture = cluster();
-    migd(&fixture, "A", "node label B disk=fast");
+    output_on(&fixture, "A", "node label B disk=fast");
     let writer = Writer::start(&fixture, "B", JOB, "--failover auto --require disk=fast");
     let old = await_witness(&fixture, "B");
     drop_packets(&fixture, &["input", "output"]);
@@ -445,9 +442,9 @@ fn another_node_stops_removes_and_starts_the_jobs_of_a_node_that_is_cut_off() {
     // The commands must begin within the lease that users have.
     let mut fixture = Fixture::with_nodes(3);
     start_idler(&fixture, "idle", "--standby C --standby-interval 1s --restart unless-stopped");
-    migd(&fixture, "A", "stop idle");
+    output_on(&fixture, "A", "stop idle");
     assert!(!said(&fixture, "A", "doctor").contains("--standby auto idle"));
-    migd(&fixture, "B", "run -d --name web -w / --failover auto -- sleep 1000");
+    output_on(&fixture, "B", "run -d --name web -w / --failover auto -- sleep 1000");
     start_idler(&fixture, JOB, PROTECTED);
     let old = await_witness(&fixture, "B");
     wait_until("both jobs have witnesses", || !said(&fixture, "B", "doctor").contains("no witness"));
@@ -455,10 +452,10 @@ fn another_node_stops_removes_and_starts_the_jobs_of_a_node_that_is_cut_off() {
     std::thread::scope(|scope| {
         let mut removal = fixture.migd("C", &["rm", "-f", "web"]);
         scope.spawn(move || assert!(removal.status().unwrap().success()));
-        migd(&fixture, "A", &format!("stop {JOB}"));
+        output_on(&fixture, "A", &format!("stop {JOB}"));
     });
     assert_eq!(fixture.shims("B"), [0; 0]);
-    migd(&fixture, "A", "start idle --allow-stale 5m");
+    output_on(&fixture, "A", "start idle --allow-stale 5m");
     await_runs(&fixture, "idle", 2);
 
     pass_packets(&mut fixture);
@@ -468,7 +465,7 @@ fn another_node_stops_removes_and_starts_the_jobs_of_a_node_that_is_cut_off() {
         let is_back = jobs.iter().any(|job| job.id == old.id && job.service.stopped);
         (is_back && running == ["idle"]).then_some(()).ok_or(format!("{jobs:?}"))
     });
-    migd(&fixture, "A", &format!("start {JOB}"));
+    output_on(&fixture, "A", &format!("start {JOB}"));
     assert_eq!(await_witness(&fixture, "B").id, old.id);
 }
 
@@ -486,7 +483,7 @@ fn jobs_leave_a_node_whose_disk_has_failed() {
     assert_eq!(await_job(&fixture, "A", |job| job.id != old.id).address, old.address);
     await_runs(&fixture, JOB, 2);
 
-    migd(&fixture, "A", "stop manual");
+    output_on(&fixture, "A", "stop manual");
     let refusal = said(&fixture, "A", "start manual --on C");
     assert!(refusal.contains("--allow-stale"), "{refusal}");
     await_output(&fixture, "A", "start manual --on C --allow-stale 5m", "manual\n");
@@ -503,11 +500,11 @@ fn a_job_that_its_node_cant_restart_is_handed_over_with_all_its_data() {
     let line = format!("run -d --name {JOB} -w / -v data:/mnt -v /srv/more {options} -- /srv/sh -c");
     let _ = fixture.migd_output("B", &Vec::from_iter(line.split_whitespace().chain([IDLER])));
     let old = await_job(&fixture, "A", |job| job.service.standby.as_ref().is_some_and(|it| it.since_ms.is_some()));
-    migd(&fixture, "A", &format!("exec {JOB} touch /mnt/late /srv/more/late"));
+    output_on(&fixture, "A", &format!("exec {JOB} touch /mnt/late /srv/more/late"));
     fixture.sh("B", "rm /srv/sh");
-    migd(&fixture, "A", &format!("kill -s HUP {JOB}"));
+    output_on(&fixture, "A", &format!("kill -s HUP {JOB}"));
     assert_eq!(await_job(&fixture, "A", |job| job.id != old.id).node, "C");
-    migd(&fixture, "A", &format!("exec {JOB} ls /mnt/late /srv/more/late"));
+    output_on(&fixture, "A", &format!("exec {JOB} ls /mnt/late /srv/more/late"));
 }
 
 #[test]
@@ -533,20 +530,20 @@ fn a_container_fails_over_before_its_new_layer_has_a_copy() {
 fn doctor_predicts_why_a_job_would_not_fail_over() {
     let mut fixture = cluster();
     fixture.sh("B", "echo 'exec sleep 1000' >/srv/script");
-    migd(&fixture, "B", &format!("run -d --name {JOB} -w / -v data:/mnt {PROTECTED} -- sh -e /srv/script"));
+    output_on(&fixture, "B", &format!("run -d --name {JOB} -w / -v data:/mnt {PROTECTED} -- sh -e /srv/script"));
     await_output(&fixture, "A", "doctor B", "would not fail over: node C lacks the job's script /srv/script");
     fixture.sh("C", "touch /srv/script");
     let await_ready = || wait_until("the job is ready", || !said(&fixture, "B", "doctor").contains("fail over"));
     await_ready();
-    migd(&fixture, "A", "node label B ssd");
-    migd(&fixture, "A", &format!("update --require ssd {JOB}"));
+    output_on(&fixture, "A", "node label B ssd");
+    output_on(&fixture, "A", &format!("update --require ssd {JOB}"));
     await_output(&fixture, "B", "doctor", "migd node label C ssd");
-    migd(&fixture, "A", "node label C ssd");
+    output_on(&fixture, "A", "node label C ssd");
     await_ready();
-    migd(&fixture, "A", "drain C");
+    output_on(&fixture, "A", "drain C");
     await_output(&fixture, "B", "doctor", "would not fail over: node C is drained");
 
-    migd(&fixture, "B", "run -d --name web -w / --failover auto -- sleep 1000");
+    output_on(&fixture, "B", "run -d --name web -w / --failover auto -- sleep 1000");
     fixture.sh("B", "mkdir /srv/web");
     for (options, remedy) in
         [("--volume /srv/web", "migd update --standby auto"), ("--sockets home", "--failover manual")]
@@ -559,10 +556,10 @@ fn doctor_predicts_why_a_job_would_not_fail_over() {
     fixture.sh("C", "rm /srv/script");
     fixture.lab.cut_power("B").unwrap();
     await_output(&fixture, "A", "ps", "can't fail over: node C is drained");
-    migd(&fixture, "A", "undrain C");
+    output_on(&fixture, "A", "undrain C");
     await_output(&fixture, "A", &format!("start {JOB}"), "lacks the job's script");
     fixture.sh("C", "echo 'exec sleep 1000' >/srv/script");
-    migd(&fixture, "A", &format!("start {JOB}"));
+    output_on(&fixture, "A", &format!("start {JOB}"));
     assert_eq!(await_job(&fixture, "A", |job| job.node == "C").address, old.address);
 }
 
@@ -570,30 +567,30 @@ fn doctor_predicts_why_a_job_would_not_fail_over() {
 #[ignore = "slow: waits for two leases"]
 fn a_job_keeps_an_address_that_a_stopped_namesake_has_reserved() {
     let mut fixture = cluster();
-    migd(&fixture, "B", &format!("run -d --name {JOB} -w / --failover auto -- sleep 1000"));
+    output_on(&fixture, "B", &format!("run -d --name {JOB} -w / --failover auto -- sleep 1000"));
     let (old, file) = (await_witness(&fixture, "B"), fixture.path("checkpoint"));
-    migd(&fixture, "B", &format!("checkpoint {JOB} -o {file} --leave-running"));
+    output_on(&fixture, "B", &format!("checkpoint {JOB} -o {file} --leave-running"));
     fixture.lab.cut_power("B").unwrap();
     await_job(&fixture, "A", |job| job.id != old.id);
     fixture.reboot("B");
     await_output(&fixture, "A", "ps -a", "replaced, lost");
-    migd(&fixture, "B", &format!("rm {}", old.id));
-    migd(&fixture, "A", &format!("stop {JOB}"));
-    migd(&fixture, "B", &format!("restore {file}"));
-    migd(&fixture, "A", "node label B ssd");
+    output_on(&fixture, "B", &format!("rm {}", old.id));
+    output_on(&fixture, "A", &format!("stop {JOB}"));
+    output_on(&fixture, "B", &format!("restore {file}"));
+    output_on(&fixture, "A", "node label B ssd");
     start_idler(&fixture, "picky", "--require ssd --standby C --allow-stale 5m --standby-interval 1s --failover auto");
     wait_until("both jobs have witnesses", || !said(&fixture, "B", "doctor").contains("no witness"));
     fixture.lab.cut_power("B").unwrap();
     assert_eq!(await_job(&fixture, "A", |job| job.id != old.id).address, old.address);
     await_output(&fixture, "A", "ps", "job picky was lost");
-    assert!(migd(&fixture, "A", "node forget B").contains("restart pending"));
+    assert!(output_on(&fixture, "A", "node forget B").contains("restart pending"));
 }
 
 #[test]
 #[ignore = "slow: restarts a daemon"]
 fn an_unreadable_definition_is_restored_from_the_store() {
     let mut fixture = Fixture::with_nodes(3);
-    migd(&fixture, "B", &format!("run -d --name {JOB} -w / --failover auto -- sleep 1000"));
+    output_on(&fixture, "B", &format!("run -d --name {JOB} -w / --failover auto -- sleep 1000"));
     let old = await_witness(&fixture, "B");
     fixture.lab.kill_daemon("B").unwrap();
     let jobs = fixture.lab.control("B").with_file_name("jobs");
@@ -684,7 +681,7 @@ fn postgresql_survives_power_cuts_under_pgbench() {
 
         fixture.reboot(&old.node);
         for event in await_events(&fixture, via, "set_aside", &old.id, 2) {
-            migd(&fixture, via, &format!("volume rm {}", event.attributes["kept_as"]));
+            output_on(&fixture, via, &format!("volume rm {}", event.attributes["kept_as"]));
         }
     }
 }

@@ -109,7 +109,7 @@ fn bench_idle_daemons() {
 
 /// The nodes that `observer` takes to be down. `migd ps` names them without asking them.
 fn down(fixture: &Fixture, observer: &str) -> Vec<String> {
-    let warnings = text(&fixture.migd(observer, &["ps"]).output().expect("migd starts").stderr);
+    let warnings = text(&fixture.try_migd(observer, &["ps"]).stderr);
     let name = |line: &str| Some(line.split_once(" has not responded for")?.0.rsplit(' ').next()?.to_owned());
     warnings.lines().filter_map(name).collect()
 }

@@ -52,7 +52,7 @@ fn a_machine_joins_with_the_printed_command_until_it_is_expelled() {
     assert!(said.contains("expelled node C") && said.contains("migd node forget C"), "{said}");
     wait_for_c(&fixture, " down");
     drop(joined);
-    let refused = fixture.migd("A", &["node", "forget", "B"]).output().expect("it runs");
+    let refused = fixture.try_migd("A", &["node", "forget", "B"]);
     assert!(text(&refused.stderr).contains("migd drain B"), "{}", text(&refused.stderr));
     assert_eq!(fixture.migd_output("B", &["node", "forget", "C"]), "removed node C; it had no jobs\n");
     assert!(!fixture.migd_output("A", &["nodes"]).contains("\nC "), "the others forget it too");
@@ -100,7 +100,7 @@ fn a_home_node_resets_the_connections_of_a_job_on_an_expelled_node() {
 #[test]
 fn a_cluster_is_secured_while_jobs_run() {
     let fixture = Setup::of(Spec { plain: true, ..Spec::new("secure").expect("a path") }).up();
-    let warned = |node| text(&fixture.migd(node, &["nodes"]).output().expect("it runs").stderr);
+    let warned = |node| text(&fixture.try_migd(node, &["nodes"]).stderr);
     assert!(warned("A").contains("migd cluster secure"));
     let mut counter = Counter::new(&fixture, fixture.serve_redis());
     counter.steps(100);

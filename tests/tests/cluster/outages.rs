@@ -85,7 +85,7 @@ impl Scenario {
     }
 
     fn jobs(&self, node: &str) -> Vec<JobView> {
-        let output = self.fixture.migd(node, &["ps", "--json"]).output().expect("migd starts").stdout;
+        let output = self.fixture.try_migd(node, &["ps", "--json"]).stdout;
         serde_json::from_slice(&output).unwrap_or_default()
     }
 
@@ -115,7 +115,7 @@ impl Scenario {
             }
             for job in left {
                 let to = others.iter().find(|node| **node != job.node).expect("there are two");
-                let output = self.fixture.migd(&job.node, &["move", &job.name, to]).output().expect("migd starts");
+                let output = self.fixture.try_migd(&job.node, &["move", &job.name, to]);
                 if output.status.success() {
                     slowest = slowest.max(death.elapsed());
                     moved.insert(job.name);
@@ -157,7 +157,7 @@ impl Scenario {
 
 /// The number of store replicas that a node lists.
 fn replica_count(fixture: &Fixture, node: &str) -> usize {
-    let output = fixture.migd(node, &["nodes", "--json"]).output().expect("migd starts").stdout;
+    let output = fixture.try_migd(node, &["nodes", "--json"]).stdout;
     let nodes: serde_json::Value = serde_json::from_slice(&output).unwrap_or_default();
     nodes.as_array().into_iter().flatten().filter(|node| node["directory"] == true).count()
 }

@@ -1,20 +1,10 @@
 //! Labels, constraints, the best node, and the return of jobs after a drain.
 
 use std::collections::BTreeMap;
-use std::process::{Output, Stdio};
+use std::process::Stdio;
 
 use tests::Fixture;
-use tests::fixture::text;
-
-/// Runs `migd` at node A, checks its exit status, and returns all of its output.
-#[track_caller]
-fn migd(fixture: &Fixture, line: &str, status: i32) -> String {
-    let arguments: Vec<_> = line.split(' ').collect();
-    let Output { status: found, stdout, stderr } = fixture.migd("A", &arguments).output().expect("migd starts");
-    let output = text(&stdout) + &text(&stderr);
-    assert_eq!(found.code(), Some(status), "{line}: {output}\n{}", fixture.state_logs());
-    output
-}
+use tests::cli::migd;
 
 #[track_caller]
 fn says(fixture: &Fixture, line: &str, status: i32, words: &str) {

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 fn wait_for_replicas(fixture: &Fixture, node: &str, count: usize) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let nodes = text(&fixture.migd(node, &["nodes"]).output().expect("migd starts").stdout);
+        let nodes = text(&fixture.try_migd(node, &["nodes"]).stdout);
         if nodes.lines().filter(|line| line.contains(" directory ")).count() == count {
             return;
         }
@@ -67,7 +67,7 @@ fn wait_for_finding(fixture: &Fixture, node: &str, words: &str) {
 fn wait_for_output(fixture: &Fixture, node: &str, arguments: &[&str], words: &str) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let output = fixture.migd(node, arguments).output().expect("migd starts");
+        let output = fixture.try_migd(node, arguments);
         let output = text(&output.stdout) + &text(&output.stderr);
         if output.contains(words) {
             return;
@@ -149,7 +149,7 @@ fn members_stop_in_order_and_the_last_one_gives_a_backup() {
     assert!(log.contains("is the leader now") && !log.contains("did not exit in time"), "{log}");
     terminate(&mut fixture, "B");
     let backup = |fixture: &Fixture| {
-        let output = fixture.migd("C", &["cluster", "backup", "-"]).output().expect("migd starts");
+        let output = fixture.try_migd("C", &["cluster", "backup", "-"]);
         let backup: Option<api::Backup> = serde_json::from_slice(&output.stdout).ok();
         backup.filter(|backup| backup.is_outdated).ok_or_else(|| text(&output.stderr)).map(|backup| backup.records)
     };

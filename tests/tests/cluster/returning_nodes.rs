@@ -1,23 +1,18 @@
 //! Neither a node that returns nor a restored store overrides a later run.
 
 use api::{CopyStatus, JobEntry, JobState, VolumeView, request, unix_ms};
-use lab::call;
+use lab::{Shaping, call};
+use tests::cli::{assert_says, expect, migd_on};
 use tests::fixture::text;
-use tests::python::{assert_says, expect};
 use tests::wait::{eventually, wait_until};
 use tests::{Fixture, Setup, processes};
 
 const PROTECTED: &str = "-v data:/mnt --standby C --standby-interval 1s --allow-stale 5m --failover auto";
 
-/// Runs `migd` with arguments that contain no spaces.
-fn migd(fixture: &Fixture, node: &str, line: &str) -> String {
-    expect(fixture, node, &Vec::from_iter(line.split(' ')), 0)
-}
-
 /// Repeats a command until it prints these words, whatever its exit status.
 fn await_words(fixture: &Fixture, node: &str, line: &str, words: &str) {
     eventually(|| {
-        let output = fixture.migd(node, &Vec::from_iter(line.split(' '))).output().expect("migd starts");
+        let output = fixture.try_migd(node, &Vec::from_iter(line.split(' ')));
         let said = text(&output.stdout) + &text(&output.stderr);
         said.contains(words).then_some(()).ok_or_else(|| format!("no {words:?} in: {said}\n{}", fixture.state_logs()))
     });
@@ -39,13 +34,19 @@ fn holder(fixture: &Fixture, via: &str) -> Option<String> {
     copies.into_iter().find(|copy| copy.state == CopyStatus::Current).map(|copy| copy.node)
 }
 
+/// Restores the store of node A, whose daemon is down.
+fn restore_store(fixture: &Fixture, backup: &str) {
+    let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
+    fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
+}
+
 /// Starts the job `db` on node B, and cuts that node's power once the job is protected.
 fn lose_protected_job(fixture: &mut Fixture, options: &str) -> JobEntry {
-    migd(fixture, "B", &format!("run -d --name db -w / {options} sleep infinity"));
+    migd_on(fixture, "B", &format!("run -d --name db -w / {options} sleep infinity"), 0);
     for directory in ["/mnt", "/srv/files"].into_iter().filter(|directory| options.contains(directory)) {
-        migd(fixture, "B", &format!("exec db cp /etc/passwd {directory}/first"));
+        migd_on(fixture, "B", &format!("exec db cp /etc/passwd {directory}/first"), 0);
         // Otherwise, the power cut may undo the write, and leave a copy that is merely stale.
-        migd(fixture, "B", &format!("exec db sync {directory}/first"));
+        migd_on(fixture, "B", &format!("exec db sync {directory}/first"), 0);
     }
     let written_ms = Some(unix_ms());
     let is_copied = |job: &JobEntry| job.service.standby.as_ref().is_some_and(|it| it.since_ms > written_ms);
@@ -57,18 +58,17 @@ fn lose_protected_job(fixture: &mut Fixture, options: &str) -> JobEntry {
 #[test]
 fn the_later_run_wins_in_a_restored_store_although_its_node_registers_last() {
     let mut fixture = Fixture::with_nodes(3);
-    migd(&fixture, "C", "run --rm -w / -v data:/mnt touch /mnt/first");
-    migd(&fixture, "B", "run --rm -w / -v data:/mnt touch /mnt/overridden");
+    migd_on(&fixture, "C", "run --rm -w / -v data:/mnt touch /mnt/first", 0);
+    migd_on(&fixture, "B", "run --rm -w / -v data:/mnt touch /mnt/overridden", 0);
     let backup = fixture.path("backup");
-    migd(&fixture, "A", &format!("cluster backup {backup}"));
+    migd_on(&fixture, "A", &format!("cluster backup {backup}"), 0);
     fixture.lab.kill_daemon("B").unwrap();
-    migd(&fixture, "C", "run --rm -w / -v data:/mnt --allow-stale 1h touch /mnt/later");
+    migd_on(&fixture, "C", "run --rm -w / -v data:/mnt --allow-stale 1h touch /mnt/later", 0);
 
     for node in ["A", "C"] {
         fixture.lab.kill_daemon(node).unwrap();
     }
-    let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
-    fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
+    restore_store(&fixture, &backup);
     for node in ["A", "B"] {
         fixture.lab.restart_daemon(node).unwrap();
     }
@@ -76,20 +76,20 @@ fn the_later_run_wins_in_a_restored_store_although_its_node_registers_last() {
     fixture.lab.restart_daemon("C").unwrap();
     await_words(&fixture, "B", "volume prune --diverged --dry-run", "on node B");
     assert_eq!(holder(&fixture, "A").as_deref(), Some("C"));
-    assert_eq!(migd(&fixture, "A", "run --rm -w / -v data:/mnt ls /mnt/later"), "/mnt/later\n");
+    assert_eq!(migd_on(&fixture, "A", "run --rm -w / -v data:/mnt ls /mnt/later", 0), "/mnt/later\n");
 }
 
 #[test]
 fn a_takeover_by_the_failed_node_keeps_the_replacement() {
     let mut fixture = Setup::default().nodes(3).short_timing().up();
     let backup = fixture.lab.names().state("B").join("store-backup.json");
-    migd(&fixture, "B", "run -d --name other -w / --restart=always sleep infinity");
+    migd_on(&fixture, "B", "run -d --name other -w / --restart=always sleep infinity", 0);
     wait_until("node B keeps a backup that lists all nodes", || {
         std::fs::read_to_string(fixture.file_on("B", &backup)).is_ok_and(|backup| backup.contains("\"node/C\""))
     });
     let old = lose_protected_job(&mut fixture, PROTECTED);
     let new = await_running(&fixture, "A", |job| job.name == "db" && job.id != old.id);
-    migd(&fixture, "C", "exec db touch /mnt/later");
+    migd_on(&fixture, "C", "exec db touch /mnt/later", 0);
     fixture.lab.cut_power("A").unwrap();
     fixture.reboot("B");
 
@@ -99,29 +99,66 @@ fn a_takeover_by_the_failed_node_keeps_the_replacement() {
     processes::go_on(fixture.daemon("C"));
     await_running(&fixture, "B", |job| job.name == "other");
     wait_until("the replacement has its volume", || holder(&fixture, "B").as_deref() == Some("C"));
-    migd(&fixture, "B", "volume prune --diverged");
-    assert_eq!(migd(&fixture, "B", "exec db ls /mnt/later"), "/mnt/later\n");
-    let listing = migd(&fixture, "B", "ps");
+    migd_on(&fixture, "B", "volume prune --diverged", 0);
+    assert_eq!(migd_on(&fixture, "B", "exec db ls /mnt/later", 0), "/mnt/later\n");
+    let listing = migd_on(&fixture, "B", "ps", 0);
     assert!(listing.contains(&new.id[..12]) && !listing.contains(&old.id[..12]), "{listing}");
     assert!(!listing.contains("cut off"), "{listing}");
 }
 
 #[test]
+fn commands_that_a_node_has_missed_outlast_a_restored_store() {
+    let mut fixture = Setup::default().nodes(3).short_timing().up();
+    migd_on(&fixture, "A", "node label B role=db", 0);
+    let run = |name: &str| {
+        migd_on(
+            &fixture,
+            "B",
+            &format!("run -d --name {name} -w / --failover auto --require role=db sleep infinity"),
+            0,
+        );
+        await_running(&fixture, "A", |job| job.name == name && job.service.witness.is_some());
+    };
+    let backup = fixture.path("backup");
+    ["stopped", "removed", "untouched"].into_iter().for_each(run);
+    migd_on(&fixture, "A", &format!("cluster backup {backup}"), 0);
+    ["stopped-new", "removed-new"].into_iter().for_each(run);
+    fixture.lab.cut_power("B").unwrap();
+    migd_on(&fixture, "C", "stop stopped stopped-new removed removed-new", 0);
+    migd_on(&fixture, "C", "rm removed removed-new", 0);
+
+    fixture.lab.cut_power("C").unwrap();
+    fixture.lab.kill_daemon("A").unwrap();
+    restore_store(&fixture, &backup);
+    fixture.lab.restart_daemon("A").unwrap();
+    fixture.reboot("B");
+    await_words(&fixture, "A", "volume prune", "node C has not registered");
+    fixture.reboot("C");
+    wait_until("only the untouched job has a claim, and runs", || {
+        let jobs = call(&fixture.lab.control("A"), &request::Jobs::new(false)).map(|listing| listing.jobs);
+        matches!(jobs.as_deref(), Ok([job]) if job.name == "untouched" && job.state == JobState::Running)
+    });
+    assert_eq!(fixture.shims("B").len(), 1);
+    migd_on(&fixture, "A", "start stopped stopped-new", 0);
+    assert_eq!(fixture.shims("B").len(), 3);
+}
+
+#[test]
 fn a_lost_job_leaves_its_volume_to_the_job_that_has_rescued_it() {
     let mut fixture = Setup::default().nodes(3).short_timing().up();
-    migd(&fixture, "A", "node label B role=db");
+    migd_on(&fixture, "A", "node label B role=db", 0);
     let old = lose_protected_job(&mut fixture, &format!("{PROTECTED} --require role=db"));
     await_words(&fixture, "A", "events --since 1h", "job lost db");
-    migd(&fixture, "C", "run -d --name rescue -w / -v data:/mnt --allow-stale 1h sleep infinity");
-    migd(&fixture, "C", "exec rescue touch /mnt/later");
+    migd_on(&fixture, "C", "run -d --name rescue -w / -v data:/mnt --allow-stale 1h sleep infinity", 0);
+    migd_on(&fixture, "C", "exec rescue touch /mnt/later", 0);
     fixture.reboot("B");
     let event = format!("events --since 1h --filter event=set_aside --filter job={}", old.name);
     await_words(&fixture, "B", &event, "superseded-data");
     assert_eq!((holder(&fixture, "A").as_deref(), fixture.shims("B").len()), (Some("C"), 0));
     assert_says(&expect(&fixture, "A", &["start", "db"], 1), &["in use by job rescue"]);
-    migd(&fixture, "A", "stop -t 0 rescue");
-    migd(&fixture, "A", "start db");
-    assert_eq!(migd(&fixture, "A", "exec db ls /mnt/later"), "/mnt/later\n");
+    migd_on(&fixture, "A", "stop -t 0 rescue", 0);
+    migd_on(&fixture, "A", "start db", 0);
+    assert_eq!(migd_on(&fixture, "A", "exec db ls /mnt/later", 0), "/mnt/later\n");
 }
 
 #[test]
@@ -130,52 +167,86 @@ fn a_job_is_reverted_to_its_superseded_copies_and_back() {
     let old = lose_protected_job(&mut fixture, &format!("{PROTECTED} -v /srv/files"));
     await_running(&fixture, "A", |job| job.name == "db" && job.id != old.id);
     assert_says(&expect(&fixture, "A", &["volume", "revert", "db"], 1), &["no node that is up has a superseded copy"]);
-    migd(&fixture, "A", "exec db touch /mnt/later /srv/files/later");
+    migd_on(&fixture, "A", "exec db touch /mnt/later /srv/files/later", 0);
     fixture.reboot("B");
     for kept in ["superseded-data", "/srv/files.superseded"] {
         await_words(&fixture, "B", "events --since 1h --filter event=set_aside", kept);
     }
-    let listing = || migd(&fixture, "A", "exec db find /mnt /srv/files -name first -o -name later");
+    let listing = || migd_on(&fixture, "A", "exec db find /mnt /srv/files -name first -o -name later", 0);
 
-    assert_says(&migd(&fixture, "A", "volume revert db"), &["runs on node B", "node C keeps the replaced data as"]);
+    assert_says(
+        &migd_on(&fixture, "A", "volume revert db", 0),
+        &["runs on node B", "node C keeps the replaced data as"],
+    );
     assert_eq!(listing(), "/mnt/first\n/srv/files/first\n");
-    migd(&fixture, "A", "move db C");
-    assert_says(&migd(&fixture, "A", "volume revert db"), &["runs on node C", "node C keeps the replaced data as"]);
+    migd_on(&fixture, "A", "move db C", 0);
+    assert_says(
+        &migd_on(&fixture, "A", "volume revert db", 0),
+        &["runs on node C", "node C keeps the replaced data as"],
+    );
     assert_says(&listing(), &["/mnt/first", "/mnt/later", "/srv/files/later"]);
 }
 
 #[test]
 fn the_last_copy_of_a_later_run_outlasts_a_restored_store() {
     let mut fixture = Fixture::with_nodes(4);
-    migd(&fixture, "A", "run --rm -w / -v data:/mnt true");
-    migd(&fixture, "C", "run --rm -w / -v data:/mnt touch /mnt/first");
-    migd(&fixture, "B", "run --rm -w / -v data:/mnt touch /mnt/overridden");
+    migd_on(&fixture, "A", "run --rm -w / -v data:/mnt true", 0);
+    migd_on(&fixture, "C", "run --rm -w / -v data:/mnt touch /mnt/first", 0);
+    migd_on(&fixture, "B", "run --rm -w / -v data:/mnt touch /mnt/overridden", 0);
     let backup = fixture.path("backup");
-    migd(&fixture, "A", &format!("cluster backup {backup}"));
+    migd_on(&fixture, "A", &format!("cluster backup {backup}"), 0);
     fixture.lab.kill_daemon("B").unwrap();
-    migd(&fixture, "C", "run --rm -w / -v data:/mnt --allow-stale 1h touch /mnt/later");
+    migd_on(&fixture, "C", "run --rm -w / -v data:/mnt --allow-stale 1h touch /mnt/later", 0);
     await_words(&fixture, "C", "events --since 1h --filter event=stale_start", "data_age_ms");
-    migd(&fixture, "D", "run --rm -w / -v data:/mnt true");
+    migd_on(&fixture, "D", "run --rm -w / -v data:/mnt true", 0);
 
     fixture.lab.cut_power("D").unwrap();
     fixture.lab.kill_daemon("A").unwrap();
-    let (binary, state) = (tests::fixture::binary(), fixture.lab.names().state("A"));
-    fixture.sh("A", &format!("{} cluster restore {backup} --state {}", binary.display(), state.display()));
+    restore_store(&fixture, &backup);
     for node in ["A", "B"] {
         fixture.lab.restart_daemon(node).unwrap();
     }
     await_words(&fixture, "A", "node forget D", "node D");
     await_words(&fixture, "A", "volume prune --diverged --dry-run", "diverged copy of data on node C");
-    assert!(!migd(&fixture, "A", "volume prune --dry-run").contains("on node C"));
-    migd(&fixture, "B", "run -d --name db -w / -v data:/mnt sleep infinity");
+    assert!(!migd_on(&fixture, "A", "volume prune --dry-run", 0).contains("on node C"));
+    migd_on(&fixture, "B", "run -d --name db -w / -v data:/mnt sleep infinity", 0);
     assert_says(
         &expect(&fixture, "A", &["move", "db", "C"], 3),
         &["has writes of another run", "prune --diverged data"],
     );
-    migd(&fixture, "A", "update --standby C db");
+    migd_on(&fixture, "A", "update --standby C db", 0);
     await_words(&fixture, "C", "events --since 1h --filter event=set_aside", "superseded-data");
-    migd(&fixture, "A", "update --standby none db");
-    migd(&fixture, "A", "volume revert db");
-    assert_eq!(migd(&fixture, "A", "exec db ls /mnt/later"), "/mnt/later\n");
-    assert_says(&migd(&fixture, "A", "volume ls"), &["A (stale"]);
+    migd_on(&fixture, "A", "update --standby none db", 0);
+    migd_on(&fixture, "A", "volume revert db", 0);
+    assert_eq!(migd_on(&fixture, "A", "exec db ls /mnt/later", 0), "/mnt/later\n");
+    assert_says(&migd_on(&fixture, "A", "volume ls", 0), &["A (stale"]);
+}
+
+#[test]
+fn an_interrupted_fetch_leaves_no_old_copy_that_passes_for_current() {
+    let mut fixture = Setup::default().nodes(3).short_timing().links(Shaping::new(16, 2)).up();
+    migd_on(&fixture, "C", "run --rm -w / -v data:/srv true", 0);
+    let old = lose_protected_job(&mut fixture, &PROTECTED.replace("/mnt", "/srv"));
+    await_running(&fixture, "A", |job| job.name == "db" && job.id != old.id);
+    migd_on(&fixture, "C", "rm -f db", 0);
+    migd_on(&fixture, "C", "run --rm -w / -v data:/srv dd if=/dev/urandom of=/srv/later bs=1M count=64", 0);
+    fixture.reboot("B");
+    await_words(&fixture, "B", "volume ls", "B (stale");
+    let backup = fixture.path("backup");
+    migd_on(&fixture, "A", &format!("cluster backup {backup}"), 0);
+
+    let (state, source) = (fixture.lab.names().state("B"), fixture.daemon("C"));
+    std::thread::scope(|scope| {
+        scope.spawn(|| fixture.try_migd("B", &["run", "--rm", "-w", "/", "-v", "data:/srv", "true"]));
+        let entries = format!("cat {}/volumes/*.json", state.display());
+        wait_until("node B expects the later generation", || fixture.sh("B", &entries).contains("generation"));
+        processes::kill(source);
+    });
+    fixture.lab.cut_power("C").unwrap();
+    fixture.lab.kill_daemon("A").unwrap();
+    restore_store(&fixture, &backup);
+    fixture.lab.restart_daemon("A").unwrap();
+    await_words(&fixture, "A", "volume prune", "node C has not registered");
+    assert_ne!(holder(&fixture, "A").as_deref(), Some("B"));
+    assert_says(&migd_on(&fixture, "A", "volume ls", 0), &["B (stale"]);
 }

@@ -62,7 +62,7 @@ fn the_descriptor_limit_is_raised_and_its_exhaustion_is_reported() {
     fixture.sh("A", &format!("prlimit --pid {daemon} --nofile={}:", open + 8));
     let (deadline, mut clients) = (Instant::now() + Duration::from_secs(60), Vec::new());
     loop {
-        let output = fixture.migd("A", &["ps"]).output().expect("migd starts");
+        let output = fixture.try_migd("A", &["ps"]);
         if !output.status.success() {
             assert!(text(&output.stderr).contains("Too many open files"), "{}", text(&output.stderr));
             break;

@@ -13,10 +13,10 @@ use api::JobState;
 use cluster_addr::store::{ClusterStore, Transaction, VALUE_MAX};
 use lab::Spec;
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType};
+use tests::cli::{assert_says, expect};
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, binary, text};
 use tests::processes::kill_all_in;
-use tests::python::{assert_says, expect};
 use tests::wait::{eventually, wait_until};
 use tests::{Fixture, Setup};
 
@@ -51,7 +51,7 @@ fn node_and_epoch(fixture: &Fixture, asked: &str) -> (String, u64) {
 fn move_until_done(fixture: &Fixture, from: &str, to: &str) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let output = fixture.migd(from, &["move", "server", to]).output().expect("migd starts");
+        let output = fixture.try_migd(from, &["move", "server", to]);
         if output.status.success() || node_and_epoch(fixture, from).0 == to {
             return;
         }
@@ -196,7 +196,7 @@ fn the_store_migrates_to_an_etcd_that_requires_certificates() {
     let (_etcd, url) = Etcd::start_secured(&fixture);
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let output = fixture.migd("B", &["cluster", "migrate-store", &url]).output().expect("migd starts");
+        let output = fixture.try_migd("B", &["cluster", "migrate-store", &url]);
         if output.status.success() {
             break;
         }
@@ -221,7 +221,7 @@ fn the_store_migrates_to_etcd_while_a_job_runs() {
     let deadline = Instant::now() + TIMEOUT;
     // Send the command to the node without the store. It fails, and changes nothing, until etcd has elected a leader.
     let migrated = loop {
-        let output = fixture.migd("B", &["cluster", "migrate-store", &url, "--json"]).output().expect("migd starts");
+        let output = fixture.try_migd("B", &["cluster", "migrate-store", &url, "--json"]);
         if output.status.success() {
             break output;
         }
@@ -241,7 +241,7 @@ fn the_store_migrates_to_etcd_while_a_job_runs() {
     wait_until_it_takes_jobs(&fixture, "B");
     fixture.back_and_forth("server", 1, |_| counter.steps(50));
     assert_records_are_sound(&fixture, "B");
-    let again = fixture.migd("A", &["cluster", "migrate-store", &url]).output().expect("migd starts");
+    let again = fixture.try_migd("A", &["cluster", "migrate-store", &url]);
     assert!(!again.status.success(), "it is there already");
 }
 
@@ -328,7 +328,7 @@ fn an_etcd_without_space_leaves_jobs_running() {
     let _etcd = Etcd::start_at(&fixture, Etcd::ENDPOINT, &["--quota-backend-bytes", "4194304"]);
     let url = format!("etcd:{}", Etcd::ENDPOINT);
     let deadline = Instant::now() + TIMEOUT;
-    while !fixture.migd("B", &["cluster", "migrate-store", &url]).output().expect("migd starts").status.success() {
+    while !fixture.try_migd("B", &["cluster", "migrate-store", &url]).status.success() {
         assert!(Instant::now() < deadline, "etcd does not respond");
         counter.steps(10);
     }
@@ -369,7 +369,7 @@ fn destroy(fixture: &mut Fixture, node: &str) {
 /// Waits until a command prints these words, whatever its exit status, and returns its output.
 fn await_words(fixture: &Fixture, node: &str, arguments: &[&str], words: &str) -> String {
     eventually(|| {
-        let output = fixture.migd(node, arguments).output().expect("migd starts");
+        let output = fixture.try_migd(node, arguments);
         let said = text(&output.stdout) + &text(&output.stderr);
         if said.contains(words) { Ok(said) } else { Err(format!("no {words:?} in: {said}\n{}", fixture.state_logs())) }
     })

@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 use tests::Fixture;
-use tests::python::{Python, assert_says, expect};
+use tests::cli::{assert_says, expect};
+use tests::python::Python;
 use tests::wait::eventually;
 
 /// An HTTP server on the job's cluster address only. It responds with `status`, and not at all while that is `None`.

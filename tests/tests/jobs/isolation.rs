@@ -21,18 +21,13 @@ const PORT: u16 = 7000;
 fn run(fixture: &Fixture, name: &str, options: &[&str], argv: &[&str]) -> JobView {
     let arguments = [&["run", "-d", "--name", name, "-w", "/"], options, &["--"], argv].concat();
     let _id = fixture.migd_output("A", &arguments);
-    job(fixture, name)
-}
-
-fn job(fixture: &Fixture, name: &str) -> JobView {
-    let jobs = fixture.lab.jobs("A").unwrap_or_else(|error| panic!("{error:#}"));
-    jobs.into_iter().find(|job| job.name == name).unwrap_or_else(|| panic!("{name} is not listed"))
+    fixture.job(name)
 }
 
 /// The UIDs, GIDs and capabilities of a job's main process and all its descendants, sorted.
 fn credentials(fixture: &Fixture, name: &str) -> Vec<String> {
     let mut found = Vec::new();
-    let mut next = vec![job(fixture, name).pid.expect("it runs")];
+    let mut next = vec![fixture.job(name).pid.expect("it runs")];
     while let Some(process) = next.pop() {
         let status = fs::read_to_string(format!("/proc/{process}/status")).expect("it runs");
         let names = ["Uid:", "Gid:", "Groups:", "Cap", "NoNewPrivs:"];
@@ -127,7 +122,7 @@ fn nginx_keeps_exactly_two_capabilities() {
 
 /// The hard RLIMIT_NPROC of a job's main process.
 fn process_limit(fixture: &Fixture, name: &str) -> String {
-    let limits = fs::read_to_string(format!("/proc/{}/limits", job(fixture, name).pid.expect("it runs")));
+    let limits = fs::read_to_string(format!("/proc/{}/limits", fixture.job(name).pid.expect("it runs")));
     let limits = limits.expect("it runs");
     let line = limits.lines().find(|line| line.starts_with("Max processes")).expect("every process has it");
     line.split_whitespace().nth(3).expect("a hard limit").to_owned()
@@ -166,7 +161,7 @@ while True:
 /// The limits of a job's cgroup.
 fn limits(fixture: &Fixture, name: &str) -> Vec<String> {
     let groups =
-        fs::read_to_string(format!("/proc/{}/cgroup", job(fixture, name).pid.expect("it runs"))).expect("it runs");
+        fs::read_to_string(format!("/proc/{}/cgroup", fixture.job(name).pid.expect("it runs"))).expect("it runs");
     let group = groups.lines().find_map(|line| line.strip_prefix("0::/")).expect("cgroup v2");
     let read = |file| fs::read_to_string(Path::new("/sys/fs/cgroup").join(group).join(file)).expect("it has limits");
     ["memory.max", "cpu.max", "pids.max"].map(read).into()
@@ -186,12 +181,12 @@ fn only_the_job_that_exceeds_its_memory_limit_is_killed() {
 
 /// Without the memory controller of cgroup v2, a job with limits must not start.
 fn assert_limits_are_refused(fixture: &Fixture, options: &[&str]) {
-    let output = fixture.migd("A", &[&["run", "-d"], options, &["--", "true"]].concat()).output().expect("migd starts");
+    let output = fixture.try_migd("A", &[&["run", "-d"], options, &["--", "true"]].concat());
     let error = text(&output.stderr);
     assert_eq!(output.status.code(), Some(125), "{error}");
     assert!(error.contains("can't limit job true on node A") && error.contains("cgroup_no_v1=all"), "{error}");
     let _ = run(fixture, "free", &[], &["sleep", "1000"]);
-    let error = tests::python::expect(fixture, "B", &["update", "--restart=always", "-m", "64m", "free"], 1);
+    let error = tests::cli::expect(fixture, "B", &["update", "--restart=always", "-m", "64m", "free"], 1);
     assert!(error.contains("can't update job free") && error.contains("cgroup_no_v1=all"), "{error}");
     assert!(!fixture.migd_output("A", &["inspect", "free"]).contains("always"));
 }
@@ -218,7 +213,7 @@ fn assert_limits_are_enforced(fixture: &Fixture, options: &[&str]) {
         assert_eq!(limits(fixture, "greedy"), before, "on node {to}");
         assert_eq!(eat(1).expect("enough space"), all);
     }
-    let error = tests::python::expect(fixture, "B", &["update", "-m", "16m", "greedy"], 1);
+    let error = tests::cli::expect(fixture, "B", &["update", "-m", "16m", "greedy"], 1);
     assert!(error.contains("that limit would kill it"), "{error}");
     let _ = fixture.migd_output("B", &["update", "-m", "80m", "--cpus", "none", "greedy"]);
     assert_eq!(limits(fixture, "greedy"), ["83886080\n", "max 100000\n", "11\n"]);
@@ -227,7 +222,7 @@ fn assert_limits_are_enforced(fixture: &Fixture, options: &[&str]) {
     assert_eq!(limits(fixture, "redis"), ["1073741824\n", "200000 100000\n", "51\n"]);
     let _ = eat(100);
     let _ = fixture.wait_for_end("greedy");
-    assert!(job(fixture, "greedy").out_of_memory);
+    assert!(fixture.job("greedy").out_of_memory);
     let listed = fixture.migd_output("A", &["ps", "-a"]);
     assert!(listed.contains("killed (SIGKILL), out of memory"), "{listed}");
     other.write_all(b"PING\r\n").expect("the connection is open");
@@ -291,8 +286,7 @@ fn a_job_can_neither_see_nor_control_the_daemon() {
     let socket = fixture.lab.control("A").display().to_string();
     let script = "umount $0 && exec $1 --socket $2 ps";
     let program = program.display().to_string();
-    let output =
-        fixture.migd("A", &["run", "--", "sh", "-c", script, &lab, &program, &socket]).output().expect("migd starts");
+    let output = fixture.try_migd("A", &["run", "--", "sh", "-c", script, &lab, &program, &socket]);
     assert!(text(&output.stderr).contains("a job may not use the daemon"), "{output:?}");
 }
 
@@ -318,7 +312,7 @@ fn landlock_is_an_obstacle_while_it_confines_a_thread() {
     drop(fixture.migd_output("A", &["run", "-d", "--name", "confined", "--", "python3", "-u", script, &cue]));
     fixture.wait_for_log("A", "confined", "ready");
     if !fixture.logs("A", "confined").contains("without Landlock") {
-        let refusal = fixture.migd("A", &["move", "confined", "B"]).output().expect("migd starts");
+        let refusal = fixture.try_migd("A", &["move", "confined", "B"]);
         assert_eq!(refusal.status.code(), Some(3), "{}", text(&refusal.stderr));
         for said in [text(&refusal.stderr), fixture.migd_output("A", &["inspect", "confined"])] {
             assert_eq!(said.matches("is confined by Landlock").count(), 1, "{said}");

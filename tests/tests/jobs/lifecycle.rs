@@ -5,20 +5,16 @@ use std::time::{Duration, Instant};
 
 use api::{Exit, JobEntry, JobState};
 use lab::Spec;
+use tests::cli::{assert_says, expect, migd, words};
 use tests::fixture::{binary, text};
 use tests::processes::kill;
-use tests::python::{Python, assert_says, expect};
+use tests::python::Python;
 use tests::wait::Poll;
 use tests::{Fixture, Setup};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Prints a line at each start, and exits with status 0 on SIGTERM. Its child outlives it.
 const SERVICE: &str = "trap 'exit 0' TERM; echo started $GREETING; while :; do sleep 1000 & wait; done";
-
-/// Runs `migd` on node A with the words of `line`, and then `more`.
-fn migd(fixture: &Fixture, line: &str, more: &[&str], status: i32) -> String {
-    expect(fixture, "A", &[&line.split(' ').collect::<Vec<_>>(), more].concat(), status)
-}
 
 fn jobs(fixture: &Fixture) -> Vec<JobEntry> {
     serde_json::from_str(&fixture.migd_output("A", &["ps", "-a", "--json"])).expect("it is JSON")
@@ -64,82 +60,82 @@ fn a_stopped_job_starts_with_all_that_it_had() {
         fixture.client().run(|| TcpStream::connect_timeout(&port, TIMEOUT)).expect("the port is published");
         let now = job(&fixture, "db");
         assert_eq!((&*now.node, now.address, now.address6), (node, before.address, before.address6));
-        assert!(!migd(&fixture, "addr ls", &[], 0).contains("stopped-"));
+        assert!(!migd(&fixture, "addr ls", 0).contains("stopped-"));
         now
     };
 
-    assert_says(&migd(&fixture, "stop db nosuch", &[], 1), &["db\n", "there is no job \"nosuch\""]);
-    assert_says(&migd(&fixture, "ps -a", &[], 0), &["stopped"]);
-    assert_says(&migd(&fixture, "addr ls", &[], 0), &[&format!("stopped-{}", &before.id[..12])]);
-    assert_eq!(migd(&fixture, "wait db", &[], 0), "143\n");
+    assert_says(&migd(&fixture, "stop db nosuch", 1), &["db\n", "there is no job \"nosuch\""]);
+    assert_says(&migd(&fixture, "ps -a", 0), &["stopped"]);
+    assert_says(&migd(&fixture, "addr ls", 0), &[&format!("stopped-{}", &before.id[..12])]);
+    assert_eq!(migd(&fixture, "wait db", 0), "143\n");
 
     // Another job has the name meanwhile.
-    migd(&fixture, "run -d --name db -- sleep 1000", &[], 0);
-    assert_says(&migd(&fixture, "start", &[&before.id], 1), &["has its name", "migd rm -f"]);
-    assert_says(&migd(&fixture, "rm db", &[], 1), &["is still running"]);
-    migd(&fixture, "rm -f db nosuch", &[], 0);
+    migd(&fixture, "run -d --name db -- sleep 1000", 0);
+    assert_says(&expect(&fixture, "A", &words("start", &[&before.id]), 1), &["has its name", "migd rm -f"]);
+    assert_says(&migd(&fixture, "rm db", 1), &["is still running"]);
+    migd(&fixture, "rm -f db nosuch", 0);
 
-    migd(&fixture, "start db", &[], 0);
+    migd(&fixture, "start db", 0);
     assert_eq!(check("B").id, before.id);
     Python::connect(&fixture, "A", "db").run("print('second run', flush=True)");
     fixture.wait_for_log("A", "db", "second run");
     assert_says(&fixture.logs("A", "db"), &["first run"]);
 
-    migd(&fixture, "stop db", &[], 0);
+    migd(&fixture, "stop db", 0);
     // The stopped job stays, because no node takes it.
     for line in ["drain A", "drain B", "undrain A"] {
-        migd(&fixture, line, &[], 0);
+        migd(&fixture, line, 0);
     }
-    assert_says(&migd(&fixture, "start db", &[], 1), &["node B is drained", "migd start db --on"]);
-    migd(&fixture, "start db --on A", &[], 0);
+    assert_says(&migd(&fixture, "start db", 1), &["node B is drained", "migd start db --on"]);
+    migd(&fixture, "start db --on A", 0);
     check("A");
     assert_says(&fixture.logs("A", &before.id), &["second run"]);
 
-    migd(&fixture, "stop db", &[], 0);
-    migd(&fixture, "rm db", &[], 0);
-    assert!(!migd(&fixture, "addr ls", &[], 0).contains("stopped-"));
-    migd(&fixture, "addr check", &[], 0);
+    migd(&fixture, "stop db", 0);
+    migd(&fixture, "rm db", 0);
+    assert!(!migd(&fixture, "addr ls", 0).contains("stopped-"));
+    migd(&fixture, "addr check", 0);
 }
 
 #[test]
 fn stop_kill_and_rm_behave_as_in_docker() {
     let fixture = Fixture::with_nodes(1);
     let stubborn = "trap '' TERM; trap 'exit 7' USR1; echo ready; while :; do sleep 0.05; done";
-    migd(&fixture, "run -d --name slow --stop-signal USR1 --stop-timeout 1m -- sh -c", &[stubborn], 0);
+    expect(&fixture, "A", &words("run -d --name slow --stop-signal USR1 --stop-timeout 1m -- sh -c", &[stubborn]), 0);
     fixture.wait_for_log("A", "slow", "ready\n");
-    assert_eq!(migd(&fixture, "stop slow", &[], 0) + &migd(&fixture, "wait slow", &[], 0), "slow\n7\n");
-    migd(&fixture, "start slow", &[], 0);
+    assert_eq!(migd(&fixture, "stop slow", 0) + &migd(&fixture, "wait slow", 0), "slow\n7\n");
+    migd(&fixture, "start slow", 0);
     fixture.wait_for_log("A", "slow", "ready\nready\n");
-    migd(&fixture, "stop -s TERM -t 0 slow", &[], 0);
-    assert_eq!(migd(&fixture, "wait slow", &[], 0), "137\n");
+    migd(&fixture, "stop -s TERM -t 0 slow", 0);
+    assert_eq!(migd(&fixture, "wait slow", 0), "137\n");
 
     let lingering = "trap 'sleep 0.3; exit' TERM; echo ready; while :; do sleep 0.05; done";
-    migd(&fixture, "run -d --name web --restart always -- sh -c", &[lingering], 0);
+    expect(&fixture, "A", &words("run -d --name web --restart always -- sh -c", &[lingering]), 0);
     fixture.wait_for_log("A", "web", "ready");
-    migd(&fixture, "kill web", &[], 0);
-    assert_eq!(migd(&fixture, "run --rm --name web echo again", &[], 0), "again\n");
-    migd(&fixture, "run -d --rm --name brief sleep 1000", &[], 0);
-    migd(&fixture, "stop brief", &[], 0);
+    migd(&fixture, "kill web", 0);
+    assert_eq!(migd(&fixture, "run --rm --name web echo again", 0), "again\n");
+    migd(&fixture, "run -d --rm --name brief sleep 1000", 0);
+    migd(&fixture, "stop brief", 0);
     let left: Vec<_> = jobs(&fixture).iter().map(|job| (job.name.clone(), job.state)).collect();
     assert_eq!(left, [("slow".into(), JobState::Exited), ("web".into(), JobState::Exited)]);
 
-    assert_says(&migd(&fixture, "run --rm --restart=always true", &[], 125), &["--rm"]);
-    assert_says(&migd(&fixture, "run --restart=sometimes true", &[], 125), &["on-failure:N"]);
+    assert_says(&migd(&fixture, "run --rm --restart=always true", 125), &["--rm"]);
+    assert_says(&migd(&fixture, "run --restart=sometimes true", 125), &["on-failure:N"]);
 
     // The listing follows a job whose main process exits long after its start.
-    migd(&fixture, "run -d --name daemon -- sh -c", &["sleep 1000 & sleep 1.5"], 0);
+    expect(&fixture, "A", &words("run -d --name daemon -- sh -c", &["sleep 1000 & sleep 1.5"]), 0);
 
     // A start that fails changes nothing.
     fixture.sh("A", "cp /bin/sleep /srv/program");
-    migd(&fixture, "run -d --name gone --restart=always /srv/program 1000", &[], 0);
-    migd(&fixture, "stop gone", &[], 0);
+    migd(&fixture, "run -d --name gone --restart=always /srv/program 1000", 0);
+    migd(&fixture, "stop gone", 0);
     let before = job(&fixture, "gone");
     fixture.sh("A", "mv /srv/program /srv/away");
-    assert_says(&migd(&fixture, "start gone", &[], 1), &["can't start job gone", "/srv/program"]);
+    assert_says(&migd(&fixture, "start gone", 1), &["can't start job gone", "/srv/program"]);
     let after = job(&fixture, "gone");
     assert_eq!((after.service.stopped, after.exit), (true, before.exit));
     fixture.sh("A", "mv /srv/away /srv/program");
-    migd(&fixture, "start gone", &[], 0);
+    migd(&fixture, "start gone", 0);
     next_run(&fixture, &before);
     wait_for(&fixture, "daemon", |job| job.state == JobState::Running && job.pid.is_none());
 }
@@ -147,8 +143,13 @@ fn stop_kill_and_rm_behave_as_in_docker() {
 #[test]
 fn a_policy_holds_across_crashes_migrations_and_reboots() {
     let mut fixture = Fixture::new();
-    migd(&fixture, "run -d --name web --stop-timeout 1h -e GREETING=hello -v data:/srv/data -- sh -c", &[SERVICE], 0);
-    migd(&fixture, "update --restart=on-failure web", &[], 0);
+    expect(
+        &fixture,
+        "A",
+        &words("run -d --name web --stop-timeout 1h -e GREETING=hello -v data:/srv/data -- sh -c", &[SERVICE]),
+        0,
+    );
+    migd(&fixture, "update --restart=on-failure web", 0);
     let mut web = job(&fixture, "web");
     let restarted = |fixture: &Fixture, before: &JobEntry, restarts: u32| {
         let after = next_run(fixture, before);
@@ -160,16 +161,16 @@ fn a_policy_holds_across_crashes_migrations_and_reboots() {
     web = restarted(&fixture, &web, 1);
     fixture.wait_for_log("A", "web", "started hello\nstarted hello\n");
 
-    migd(&fixture, "move web B", &[], 0);
+    migd(&fixture, "move web B", 0);
     fixture.shims("B").into_iter().for_each(kill);
     web = restarted(&fixture, &web, 2);
     assert_eq!((&*web.node, web.service.last_exit), ("B", Some(Exit::Lost)));
 
     for (name, policy) in [("plain", "no"), ("always", "always"), ("unless", "unless-stopped")] {
-        migd(&fixture, &format!("run -d --node B --name {name} --restart={policy} sleep 1000"), &[], 0);
+        migd(&fixture, &format!("run -d --node B --name {name} --restart={policy} sleep 1000"), 0);
     }
     let (plain, always) = (job(&fixture, "plain"), job(&fixture, "always"));
-    migd(&fixture, "stop always unless", &[], 0);
+    migd(&fixture, "stop always unless", 0);
     // Neither a log nor the files of a job without a policy are certain to be on the disk yet.
     fixture.wait_for_log("A", "web", &"started hello\n".repeat(3));
     let directories = fixture.lab.names().state("B").join("jobs");
@@ -180,9 +181,9 @@ fn a_policy_holds_across_crashes_migrations_and_reboots() {
     next_run(&fixture, &always);
     wait_for(&fixture, "plain", |job| job.exit == Some(Exit::Lost));
     assert!(job(&fixture, "unless").service.stopped);
-    assert_says(&migd(&fixture, "ps", &[], 0), &["job plain was lost"]);
-    assert_says(&migd(&fixture, "doctor B", &[], 3), &["job plain was lost"]);
-    migd(&fixture, "start plain", &[], 0);
+    assert_says(&migd(&fixture, "ps", 0), &["job plain was lost"]);
+    assert_says(&migd(&fixture, "doctor B", 3), &["job plain was lost"]);
+    migd(&fixture, "start plain", 0);
     next_run(&fixture, &plain);
 
     // An orderly shutdown, in which the job exits with status 0.
@@ -192,53 +193,53 @@ fn a_policy_holds_across_crashes_migrations_and_reboots() {
     fixture.rejoin("B");
     let web = next_run(&fixture, &web);
     assert_eq!((web.service.restarts, web.service.last_exit), (3, Some(Exit::Code(0))));
-    migd(&fixture, "move web A", &[], 0);
-    migd(&fixture, "stop web", &[], 0);
-    migd(&fixture, "addr check", &[], 0);
+    migd(&fixture, "move web A", 0);
+    migd(&fixture, "stop web", 0);
+    migd(&fixture, "addr check", 0);
 }
 
 #[test]
 fn a_failing_job_backs_off_and_keeps_its_name() {
     let fixture = Fixture::new();
-    migd(&fixture, "run -d --name twice --restart=on-failure:2 -- sh -c", &["echo try; exit 3"], 0);
-    migd(&fixture, "run -d --name done --restart=on-failure true", &[], 0);
-    migd(&fixture, "run -d --name loop --restart=always false", &[], 0);
+    expect(&fixture, "A", &words("run -d --name twice --restart=on-failure:2 -- sh -c", &["echo try; exit 3"]), 0);
+    migd(&fixture, "run -d --name done --restart=on-failure true", 0);
+    migd(&fixture, "run -d --name loop --restart=always false", 0);
     let twice = wait_for(&fixture, "twice", |job| job.exit.is_some());
     assert_eq!((twice.exit, twice.service.restarts), (Some(Exit::Code(3)), 2));
     assert_eq!(fixture.logs("A", "twice"), "try\ntry\ntry\n");
     assert_eq!(wait_for(&fixture, "done", |job| job.exit.is_some()).service.restarts, 0);
 
     wait_for(&fixture, "loop", |job| job.service.restarts >= 3);
-    assert_says(&migd(&fixture, "doctor", &[], 3), &["job loop on node A exits again and again"]);
-    assert_says(&migd(&fixture, "run --name loop true", &[], 125), &["belongs to job"]);
-    assert_says(&migd(&fixture, "rm loop", &[], 1), &["migd rm -f loop"]);
+    assert_says(&migd(&fixture, "doctor", 3), &["job loop on node A exits again and again"]);
+    assert_says(&migd(&fixture, "run --name loop true", 125), &["belongs to job"]);
+    assert_says(&migd(&fixture, "rm loop", 1), &["migd rm -f loop"]);
     // Each command may meet the job in one of its short runs.
     let deadline = Instant::now() + TIMEOUT;
     for (arguments, words) in [(&["ps"][..], "restarting"), (&["drain", "A", "--dry-run"], "migd start loop --on B")] {
-        while let output = fixture.migd("A", arguments).output().expect("migd starts")
+        while let output = fixture.try_migd("A", arguments)
             && let said = text(&output.stdout) + &text(&output.stderr)
             && !said.contains(words)
         {
             assert!(Instant::now() < deadline, "{arguments:?}: {said}");
         }
     }
-    migd(&fixture, "update --restart=no loop", &[], 0);
+    migd(&fixture, "update --restart=no loop", 0);
     assert_eq!(wait_for(&fixture, "loop", |job| job.exit.is_some()).exit, Some(Exit::Code(1)));
-    migd(&fixture, "update --restart=always loop", &[], 0);
-    migd(&fixture, "start loop", &[], 0);
-    migd(&fixture, "rm -f loop", &[], 0);
-    migd(&fixture, "run --name loop true", &[], 0);
+    migd(&fixture, "update --restart=always loop", 0);
+    migd(&fixture, "start loop", 0);
+    migd(&fixture, "rm -f loop", 0);
+    migd(&fixture, "run --name loop true", 0);
 }
 
 #[test]
 fn a_forgotten_node_that_returns_does_not_restart_its_jobs() {
     // A node with a certificate could not return at all.
     let mut fixture = Setup::of(Spec { plain: true, ..Spec::new("test").expect("this program has a path") }).up();
-    migd(&fixture, "run -d --node B --name web --restart=always sleep 1000", &[], 0);
+    migd(&fixture, "run -d --node B --name web --restart=always sleep 1000", 0);
     let before = job(&fixture, "web");
     fixture.lab.kill_daemon("B").expect("it runs");
     fixture.shims("B").into_iter().for_each(kill);
-    migd(&fixture, "addr release --holder B --gone", &[], 0);
+    migd(&fixture, "addr release --holder B --gone", 0);
     let after = wait_for(&fixture, "web", |job| job.pid.is_some());
     assert_eq!(
         (&*after.node, after.address, after.service.restart_policy),
@@ -247,9 +248,7 @@ fn a_forgotten_node_that_returns_does_not_restart_its_jobs() {
 
     fixture.lab.restart_daemon("B").expect("it starts");
     let deadline = Instant::now() + TIMEOUT;
-    while !text(&fixture.migd("B", &["inspect", "--json", &before.id]).output().expect("migd starts").stdout)
-        .contains("\"exited\"")
-    {
+    while !text(&fixture.try_migd("B", &["inspect", "--json", &before.id]).stdout).contains("\"exited\"") {
         assert!(Instant::now() < deadline, "the old job is not given up\n{}", fixture.state_logs());
     }
     assert_eq!(fixture.shims("B"), [0; 0]);
@@ -259,7 +258,7 @@ fn a_forgotten_node_that_returns_does_not_restart_its_jobs() {
 #[test]
 fn a_policy_outlasts_the_state_directory() {
     let mut fixture = Fixture::new();
-    migd(&fixture, "run -d --node B --name web --restart=unless-stopped sleep 1000", &[], 0);
+    migd(&fixture, "run -d --node B --name web --restart=unless-stopped sleep 1000", 0);
     let before = job(&fixture, "web");
     fixture.lab.kill_daemon("B").expect("it runs");
     fixture.shims("B").into_iter().for_each(kill);
@@ -268,7 +267,7 @@ fn a_policy_outlasts_the_state_directory() {
     fixture.rejoin("B");
     wait_for(&fixture, "web", |job| job.state != JobState::Unreachable);
     // This only saves the wait for the next attempt.
-    migd(&fixture, "start web", &[], 0);
+    migd(&fixture, "start web", 0);
     assert_eq!(wait_for(&fixture, "web", |job| job.pid.is_some()).address, before.address);
 }
 

@@ -39,7 +39,7 @@ fn wait(child: &mut Child) -> Option<i32> {
 fn output_and_status_are_passed_on() {
     let fixture = Fixture::new();
     let run = |script: &str| {
-        let output = fixture.migd("A", &["run", "--", "sh", "-c", script]).output().expect("migd starts");
+        let output = fixture.try_migd("A", &["run", "--", "sh", "-c", script]);
         (output.status.code(), text(&output.stdout), text(&output.stderr))
     };
     assert_eq!(run("echo out; echo err >&2; exit 3"), (Some(3), "out\n".into(), "err\n".into()));
@@ -48,7 +48,7 @@ fn output_and_status_are_passed_on() {
     let expected: String = (1..=20000).map(|number| format!("{number}\n")).collect();
     assert_eq!(code, Some(0));
     assert!(out == expected, "{} bytes instead of {}", out.len(), expected.len());
-    let output = fixture.migd("A", &["run", "--", "/no/such/program"]).output().expect("migd starts");
+    let output = fixture.try_migd("A", &["run", "--", "/no/such/program"]);
     assert!(!output.status.success());
     assert!(text(&output.stderr).contains("/no/such/program"), "{}", text(&output.stderr));
 }
@@ -59,8 +59,7 @@ fn a_program_that_fails_without_io_uring_gets_a_hint() {
     let run = |rest: &str| {
         let script =
             format!("import ctypes, time; ctypes.CDLL(None).syscall(425, 8, ctypes.create_string_buffer(120)); {rest}");
-        let output =
-            fixture.migd("A", &["run", "--", "/usr/bin/python3", "-Sc", &script]).output().expect("migd starts");
+        let output = fixture.try_migd("A", &["run", "--", "/usr/bin/python3", "-Sc", &script]);
         text(&output.stderr)
     };
     let failed = run("raise SystemExit('no ring')");

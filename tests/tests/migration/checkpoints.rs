@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use api::{CheckpointSummary, JobState, JobView, RestoreSummary};
+use api::{CheckpointSummary, JobState, RestoreSummary};
 use tests::Fixture;
 use tests::counter::Counter;
 use tests::fixture::{REDIS_PORT, text};
@@ -44,11 +44,6 @@ fn refused(output: &Output, status: i32) -> String {
     words
 }
 
-fn job(fixture: &Fixture, name: &str) -> JobView {
-    let jobs = fixture.lab.jobs("A").unwrap_or_else(|error| panic!("{error:#}"));
-    jobs.into_iter().find(|job| job.name == name).unwrap_or_else(|| panic!("{name} is not listed"))
-}
-
 /// The names in a directory.
 fn names(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory).expect("it is there").flatten();
@@ -68,11 +63,11 @@ fn connections_survive_checkpoint_and_restore() {
         let metadata = fs::metadata(&file).expect("it was made");
         assert_eq!((metadata.len(), metadata.permissions().mode() & 0o777), (summary.bytes, 0o600));
         assert_eq!(names(fixture.directory.path()), ["redis.job"]);
-        let stored = job(&fixture, "redis");
+        let stored = fixture.job("redis");
         assert_eq!((stored.state, SocketAddr::new(stored.address.into(), REDIS_PORT)), (JobState::InFile, server));
-        let other = fixture.migd("A", &["run", "-d", "--name", "redis", "sleep", "9"]).output().expect("migd starts");
+        let other = fixture.try_migd("A", &["run", "-d", "--name", "redis", "sleep", "9"]);
         assert!(text(&other.stderr).contains("name"), "its name is kept: {other:?}");
-        let killed = fixture.migd("A", &["kill", "redis"]).output().expect("migd starts");
+        let killed = fixture.try_migd("A", &["kill", "redis"]);
         assert!(text(&killed.stderr).contains("migd restore"), "{killed:?}");
         let restored = restore(&fixture, &file, to);
         assert_eq!((restored.id, restored.node.as_str()), (summary.id, to));
@@ -94,7 +89,7 @@ fn a_running_job_is_not_restored_a_second_time() {
     assert!(summary.left_running && summary.downtime_us.is_some(), "{summary:?}");
     client.steps(3);
     for node in ["A", "B"] {
-        let output = fixture.migd("A", &["restore", &file, "--node", node]).output().expect("migd starts");
+        let output = fixture.try_migd("A", &["restore", &file, "--node", node]);
         let words = refused(&output, REFUSED);
         assert!(words.contains("runs on node A") && words.contains("migd kill"), "{words}");
     }
@@ -111,7 +106,7 @@ fn a_running_job_is_not_restored_a_second_time() {
     let _ = fixture.wait_for_end("redis");
     // Another job has its name.
     let _ = fixture.run("A", "redis", &["sleep", "1000"]);
-    let output = fixture.migd("A", &["restore", &file]).output().expect("migd starts");
+    let output = fixture.try_migd("A", &["restore", &file]);
     assert!(refused(&output, REFUSED).contains("migd kill redis"));
 }
 
@@ -150,12 +145,12 @@ fn an_invalid_file_is_refused_without_side_effects() {
         (missing, 1, "No such file"),
     ] {
         let begun = Instant::now();
-        let output = fixture.migd("A", &["restore", &path, "--node", "B"]).output().expect("migd starts");
+        let output = fixture.try_migd("A", &["restore", &path, "--node", "B"]);
         assert!(begun.elapsed() < REFUSAL_TIMEOUT, "{path}: {:?}", begun.elapsed());
         let words = refused(&output, status);
         assert!(words.contains(reason) && words.contains(&path), "{path}: {words}");
         assert!(fixture.shims("B").is_empty(), "{path}");
-        assert_eq!(job(&fixture, "redis").state, JobState::InFile, "{path}");
+        assert_eq!(fixture.job("redis").state, JobState::InFile, "{path}");
     }
     restore(&fixture, &good, "B");
 }
@@ -200,7 +195,7 @@ fn a_restore_whose_shim_dies_can_be_repeated() {
         let first = restoring.wait_with_output().expect("its output");
         let begun = Instant::now();
         loop {
-            let again = fixture.migd("A", &["restore", &file, "--node", "C"]).output().expect("migd starts");
+            let again = fixture.try_migd("A", &["restore", &file, "--node", "C"]);
             // The kill may have come before the shim existed, in which case the first restore succeeded.
             if again.status.success() || fixture.connect(server).is_ok() {
                 break;
@@ -217,16 +212,16 @@ fn a_restore_whose_shim_dies_can_be_repeated() {
     }
     // Kill the whole node as soon as it owns the job.
     let restoring = start(fixture.migd("A", &["restore", &file, "--node", "B"]));
-    while job(&fixture, "redis").node != "B" {
+    while fixture.job("redis").node != "B" {
         std::thread::sleep(Duration::from_millis(5));
     }
     kill_all_in(&fixture.lab.namespace("B").expect("the node"));
     let _ = restoring.wait_with_output().expect("its output");
-    let output = fixture.migd("A", &["restore", &file, "--node", "C"]).output().expect("migd starts");
+    let output = fixture.try_migd("A", &["restore", &file, "--node", "C"]);
     let words = refused(&output, REFUSED);
     assert!(words.contains("runs on node B"), "{words}");
     let begun = Instant::now();
-    while !fixture.migd("A", &["node", "forget", "B"]).output().expect("migd starts").status.success() {
+    while !fixture.try_migd("A", &["node", "forget", "B"]).status.success() {
         assert!(begun.elapsed() < DETECTION_TIMEOUT, "node B can't be forgotten");
         std::thread::sleep(Duration::from_millis(200));
     }
@@ -249,7 +244,7 @@ fn a_checkpoint_that_fails_leaves_the_job_running_and_no_file() {
     mount(&["mount", "-t", "tmpfs", "-o", "size=4m", "small", &small]);
     let path = format!("{small}/redis.job");
     fs::write(&path, "the one before").expect("enough space");
-    let full = fixture.migd("A", &["checkpoint", "redis", "-o", &path]).output().expect("migd starts");
+    let full = fixture.try_migd("A", &["checkpoint", "redis", "-o", &path]);
     let left = (names(Path::new(&small)), fs::read_to_string(&path).expect("it is there"));
     mount(&["umount", &small]);
     let words = refused(&full, ABORTED);
@@ -266,18 +261,18 @@ fn a_checkpoint_that_fails_leaves_the_job_running_and_no_file() {
         let output = command.wait_with_output().expect("its output");
         if Path::new(&file).exists() {
             // The checkpoint finished before the signal.
-            if job(&fixture, "redis").node != "A" {
+            if fixture.job("redis").node != "A" {
                 let _ = fixture.migd_output("A", &["restore", &file]);
             }
             fs::remove_file(&file).expect("it was made");
         }
         client.steps(3);
         assert_eq!(names(Path::new(&folder)), Vec::<String>::new(), "{output:?}");
-        assert_eq!(job(&fixture, "redis").node, "A");
+        assert_eq!(fixture.job("redis").node, "A");
     }
-    let device = fixture.migd("A", &["checkpoint", "redis", "-o", "/dev/null"]).output().expect("migd starts");
+    let device = fixture.try_migd("A", &["checkpoint", "redis", "-o", "/dev/null"]);
     assert!(refused(&device, 1).contains("not a regular file"));
-    let unknown = fixture.migd("A", &["checkpoint", "nobody", "-o", &file]).output().expect("migd starts");
+    let unknown = fixture.try_migd("A", &["checkpoint", "nobody", "-o", &file]);
     assert!(refused(&unknown, 1).contains("no job"));
     assert_eq!(names(Path::new(&folder)), Vec::<String>::new());
 }
@@ -288,8 +283,7 @@ fn a_migration_obstacle_also_prevents_a_checkpoint() {
     let device = ["sh", "-c", "exec 3<>/dev/net/tun; echo open; exec sleep 1000"];
     let _ = fixture.run("A", "reader", &device);
     fixture.wait_for_log("A", "reader", "open");
-    let output =
-        fixture.migd("A", &["checkpoint", "reader", "-o", &fixture.path("file")]).output().expect("migd starts");
+    let output = fixture.try_migd("A", &["checkpoint", "reader", "-o", &fixture.path("file")]);
     assert!(refused(&output, REFUSED).contains("reader"));
     assert_eq!(names(fixture.directory.path()), Vec::<String>::new());
     // Removing a checkpointed job frees its name.
@@ -314,10 +308,10 @@ fn files_must_be_unchanged_but_logs_may_have_grown() {
     let written = File::options().write(true).open(&data).expect("it is there");
     let before = written.metadata().and_then(|metadata| metadata.modified()).expect("it has a time");
     written.set_modified(SystemTime::now() + Duration::from_secs(60)).expect("the test owns it");
-    let output = fixture.migd("A", &["restore", &file, "--node", "B"]).output().expect("migd starts");
+    let output = fixture.try_migd("A", &["restore", &file, "--node", "B"]);
     let words = refused(&output, REFUSED);
     assert!(words.contains(&data) && words.contains("since the job stopped"), "{words}");
     written.set_modified(before).expect("the test owns it");
     restore(&fixture, &file, "B");
-    assert_eq!(job(&fixture, "writer").state, JobState::Running);
+    assert_eq!(fixture.job("writer").state, JobState::Running);
 }

@@ -2,16 +2,16 @@
 
 use api::{MigrationOutcome, MigrationSummary, Obstacle};
 use tests::Fixture;
+use tests::cli::{assert_says, expect};
 use tests::fixture::text;
 use tests::programs::memory_writer;
-use tests::python::{Python, assert_says, expect};
+use tests::python::Python;
 
 /// The size of the writer's memory.
 const MEMORY_BYTES: u64 = 16 << 20;
 
 fn migrate(fixture: &Fixture, to: &str, options: &[&str]) -> MigrationOutcome {
-    let output =
-        fixture.migd("A", &[&["move", "writer", to, "--json"], options].concat()).output().expect("migd starts");
+    let output = fixture.try_migd("A", &[&["move", "writer", to, "--json"], options].concat());
     serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|_| panic!("{}{}{}", text(&output.stdout), text(&output.stderr), fixture.logs("A", "writer")))
 }
@@ -31,7 +31,7 @@ fn a_fast_writer_is_throttled_without_noticing() {
     let mut passes = 0;
     let mut check = || {
         passes += 1;
-        let killed = fixture.migd("A", &["kill", "-s", "USR1", "writer"]).output().expect("migd starts");
+        let killed = fixture.try_migd("A", &["kill", "-s", "USR1", "writer"]);
         assert!(killed.status.success(), "{}{}", text(&killed.stderr), fixture.logs("A", "writer"));
         fixture.wait_for_log("A", "writer", &format!("pass {passes}"));
     };

@@ -2,7 +2,8 @@
 
 use api::MigrationCheck;
 use lab::Shaping;
-use tests::python::{Python, assert_says, expect};
+use tests::cli::{assert_says, expect};
+use tests::python::Python;
 use tests::streams::{JOB, Pace, Streams, Transfer};
 use tests::{Fixture, Setup};
 

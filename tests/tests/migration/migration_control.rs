@@ -4,8 +4,9 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use api::{JobState, MigrationCheck};
+use tests::cli::{assert_says, expect};
 use tests::fixture::text;
-use tests::python::{Python, assert_says, expect};
+use tests::python::Python;
 use tests::{Fixture, Setup};
 
 /// The size of the job's memory and of its file. Copying either takes minutes at the nodes' default bandwidth.

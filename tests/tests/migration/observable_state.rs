@@ -1,7 +1,8 @@
 //! State that a program can observe is kept by a migration, prevents it, or causes a warning.
 
 use tests::Fixture;
-use tests::python::{Python, assert_says, expect};
+use tests::cli::{assert_says, expect};
+use tests::python::Python;
 use tests::wait::wait_until;
 
 const LONG_WAIT: &str = "

@@ -1,12 +1,13 @@
 //! Post-copy: a job that rewrites its memory resumes on the target while pages are still on the source.
 
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::Exit;
+use tests::cli::{assert_says, expect};
 use tests::fixture::text;
 use tests::nodes::{nft, on_node};
-use tests::python::{Python, assert_says, expect};
+use tests::python::Python;
 use tests::{Fixture, processes};
 
 /// Keeps 96 MB dirty until the job has moved. Few pages have content, so that the first round is short.
@@ -55,9 +56,9 @@ impl PostCopy {
         job.run(PROGRAM);
         let mut command = fixture.migd("A", &[arguments, &["--post-copy", "--bandwidth", "3M", "--json"]].concat());
         let mut command = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("migd starts");
-        wait_until(&fixture, "the post-copy phase", || {
+        fixture.wait_until("post-copy begins", || {
             command.try_wait().expect("its status").is_some()
-                || text(&fixture.migd("B", &["ps"]).output().expect("migd starts").stdout).contains("pages still on")
+                || text(&fixture.try_migd("B", &["ps"]).stdout).contains("pages still on")
         });
         assert!(command.try_wait().expect("its status").is_none(), "{:?}", command.wait_with_output());
         job.run(&format!("threading.Thread(target=watch, args=[{:?}]).start()", fixture.path("alarm")));
@@ -75,18 +76,10 @@ impl PostCopy {
     }
 }
 
-fn wait_until(fixture: &Fixture, what: &str, mut condition: impl FnMut() -> bool) {
-    let begin = Instant::now();
-    while !condition() {
-        assert!(begin.elapsed() < Duration::from_secs(90), "timed out waiting for {what}\n{}", fixture.state_logs());
-        std::thread::sleep(Duration::from_millis(200));
-    }
-}
-
 #[test]
 fn memory_is_exact_although_the_link_breaks() {
     let PostCopy { mut job, command, fixture } = PostCopy::begin();
-    let refusal = fixture.migd("B", &["move", "job", "A"]).output().expect("migd starts");
+    let refusal = fixture.try_migd("B", &["move", "job", "A"]);
     assert_says(&text(&refusal.stderr), &["still being copied from node A"]);
     // MADV_WIPEONFORK on a page that is still missing.
     let wiped = "at = PAGE * (PAGES // 2 - 1024)
@@ -105,7 +98,7 @@ entry[7] >> 7";
     assert_eq!(job.run(hidden), "1");
 
     nft(&fixture, "A", PARTITION);
-    wait_until(&fixture, "a broken connection", || fixture.state_logs().contains("reconnecting for missing pages"));
+    fixture.wait_until("the connection breaks", || fixture.state_logs().contains("reconnecting for missing pages"));
     on_node(&fixture, "A", &["nft", "delete", "table", "inet", "cut"]);
     assert_eq!(job.run("all(map(is_right, range(PAGES)))"), "True");
 
@@ -149,7 +142,7 @@ fn a_job_that_has_exited_on_the_target_is_not_lost_with_the_shim_of_the_source()
     source.into_iter().for_each(processes::kill);
     command.wait_with_output().expect("its output");
     let jobs = fixture.lab.names().state("A").join("jobs");
-    wait_until(&fixture, "node A to forget the job", || jobs.read_dir().expect("it exists").next().is_none());
+    fixture.wait_until("node A forgets the job", || jobs.read_dir().expect("it exists").next().is_none());
     assert_eq!(fixture.wait_for_end("job"), Exit::Signal(9));
 }
 

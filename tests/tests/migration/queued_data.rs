@@ -3,7 +3,8 @@
 use std::ops::Range;
 
 use api::stats::ClusterStats;
-use tests::python::{Python, assert_says, expect};
+use tests::cli::{assert_says, expect};
+use tests::python::Python;
 use tests::streams::{JOB, Pace, Streams, Transfer};
 use tests::wait::eventually;
 use tests::{Fixture, Setup};

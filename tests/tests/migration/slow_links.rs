@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use lab::Shaping;
 use tests::Setup;
-use tests::python::{Python, expect};
+use tests::cli::expect;
+use tests::python::Python;
 use tests::streams::{JOB, Pace, Streams, Transfer};
 
 /// Moves a job that keeps overwriting `store` with as much as the link carries in 12 seconds.

@@ -50,7 +50,7 @@ fn addresses_are_reserved_listed_released_and_checked() {
     let job =
         fixture.migd_output("A", &["run", "-d", "--name", "sleeper", "--address", "10.77.9.9", "--", "sleep", "1000"]);
     assert!(!job.trim().is_empty());
-    let twice = fixture.migd("B", &["run", "--address", "web", "--", "true"]).output().expect("migd starts");
+    let twice = fixture.try_migd("B", &["run", "--address", "web", "--", "true"]);
     assert!(String::from_utf8_lossy(&twice.stderr).contains("10.77.9.9"), "{twice:?}");
     assert!(!twice.status.success());
     let list = addr(&fixture, &["ls"]);
@@ -65,7 +65,7 @@ fn addresses_are_reserved_listed_released_and_checked() {
     let prefixes = addr(&fixture, &["add", "10.78.0.0/16"]);
     assert_eq!(prefixes.as_array().map(Vec::len), Some(3));
     addr(&fixture, &["release", "web"]);
-    let missing = fixture.migd("A", &["run", "--address", "web", "--", "true"]).output().expect("migd starts");
+    let missing = fixture.try_migd("A", &["run", "--address", "web", "--", "true"]);
     assert!(String::from_utf8_lossy(&missing.stderr).contains("no reservation"), "{missing:?}");
     let check = addr(&fixture, &["check"]);
     assert_eq!((&check["findings"], &check["jobs"]), (&serde_json::json!([]), &serde_json::json!(1)));

@@ -12,7 +12,6 @@ use tests::fixture::{REDIS, REDIS_PORT, binary, text};
 use tests::load::{self, Load};
 use tests::nodes::{STATEFUL, harden, nft};
 use tests::programs::python_echo;
-use tests::stored::wait_until;
 use tests::{Fixture, Setup};
 
 /// Makes the entry hook fail while the file `broken` is beside the script.
@@ -32,7 +31,7 @@ fn cloud(spec: Spec, script: &str) -> Fixture {
 
 /// Runs `migd`, and returns whether it succeeded and its standard error.
 fn try_migd(fixture: &Fixture, node: &str, arguments: &[&str]) -> (bool, String) {
-    let output = fixture.migd(node, arguments).output().expect("migd starts");
+    let output = fixture.try_migd(node, arguments);
     (output.status.success(), text(&output.stderr))
 }
 
@@ -44,7 +43,7 @@ fn assert_refused(fixture: &Fixture, node: &str, arguments: &[&str], words: &str
 
 /// The findings of `migd doctor`, one on each line.
 fn findings(fixture: &Fixture, node: &str) -> String {
-    let output = fixture.migd(node, &["doctor", "--json"]).output().expect("migd starts");
+    let output = fixture.try_migd(node, &["doctor", "--json"]);
     let report: DoctorReport = serde_json::from_slice(&output.stdout).expect("a report");
     report.findings.iter().map(|finding| format!("{}\n", finding.what)).collect()
 }
@@ -133,7 +132,7 @@ fn a_range_of_the_lan_is_checked_used_and_removed() {
     // Node A's options still name the prefix.
     fixture.lab.kill_daemon("A").expect("it was running");
     fixture.lab.restart_daemon("A").expect("it starts");
-    wait_until(&fixture, "node A has joined", || try_migd(&fixture, "A", &["addr", "check"]).0);
+    fixture.wait_until("node A has joined", || try_migd(&fixture, "A", &["addr", "check"]).0);
 
     // A host that has appeared since.
     fixture.sh("client1", "ip address add 10.99.0.65/24 dev eth0");
@@ -179,7 +178,7 @@ fn without_a_hook_nodes_follow_the_route_table() {
         "A",
         "table inet closed { chain input { type filter hook input priority 0; udp dport 7700 drop; }; }",
     );
-    wait_until(&fixture, "the tunnel is reported", || findings(&fixture, "C").contains("tunnel to node A is blocked"));
+    fixture.wait_until("the tunnel is reported", || findings(&fixture, "C").contains("tunnel to node A is blocked"));
     assert_refused(&fixture, "C", &["move", "redis", "A"], "the tunnel to node A is blocked");
     step(&mut counters);
 }
@@ -225,7 +224,7 @@ fn the_entry_role_moves_when_its_node_fails_with_the_store() {
     assert_eq!(fixture.lab.routed_to().as_deref(), Some("B"));
     // The former entry node comes back with its claim, which is superseded.
     fixture.reboot("A");
-    wait_until(&fixture, "the job has moved", || try_migd(&fixture, "C", &["move", "two", "A"]).0);
+    fixture.wait_until("the job has moved", || try_migd(&fixture, "C", &["move", "two", "A"]).0);
     step(&mut counters);
     assert_eq!(fixture.lab.routed_to().as_deref(), Some("B"));
 }
@@ -253,7 +252,7 @@ fn every_node_is_drained_and_rebooted_under_load() {
         load.must_progress();
         fixture.reboot(node);
         harden(&fixture, node, STATEFUL);
-        wait_until(&fixture, "the node takes jobs", || try_migd(&fixture, node, &["undrain", node]).0);
+        fixture.wait_until("the node takes jobs", || try_migd(&fixture, node, &["undrain", node]).0);
         load.must_progress();
     }
     let steps = load.stop().unwrap_or_else(|error| panic!("{error}\n{}", fixture.state_logs()));

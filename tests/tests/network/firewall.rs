@@ -137,7 +137,7 @@ fn a_migration_to_a_node_whose_firewall_blocks_jobs_is_refused() {
     let server = fixture.serve_redis();
     let mut counter = Counter::new(&fixture, server);
     harden(&fixture, "B", STATEFUL);
-    let refused = fixture.migd("A", &["move", "redis", "B"]).output().expect("migd starts");
+    let refused = fixture.try_migd("A", &["move", "redis", "B"]);
     let message = text(&refused.stderr);
     assert!(message.contains("of chain forward in table inet stateful drops packets of jobs"), "{message}");
     assert!(message.contains("nft 'insert rule inet stateful forward iifname \"mig*\" accept'"), "{message}");
@@ -163,7 +163,7 @@ fn a_respected_firewall_sees_the_packets_of_jobs_and_nothing_else_is_forwarded()
     nft(&fixture, "A", "insert rule inet stateful forward tcp dport 6379 counter drop");
     assert!(fixture.connect(server).is_err(), "the firewall was bypassed");
     nft(&fixture, "A", "flush chain inet stateful forward");
-    let examined = fixture.migd("A", &["doctor", "--json"]).output().expect("migd starts");
+    let examined = fixture.try_migd("A", &["doctor", "--json"]);
     let report: api::DoctorReport = serde_json::from_slice(&examined.stdout).expect("a report");
     let is_it = |finding: &&api::Finding| finding.what.contains("policy of chain forward in table inet stateful");
     let finding = report.findings.iter().find(is_it).unwrap_or_else(|| panic!("{report:?}"));

@@ -6,10 +6,11 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use lab::{Network, Spec};
+use tests::cli::{assert_says, expect};
 use tests::load::{Load, echo};
 use tests::nodes::{STATEFUL, harden, nft};
 use tests::pattern::Pattern;
-use tests::python::{Python, assert_says, expect};
+use tests::python::Python;
 use tests::wait::wait_until;
 use tests::{Fixture, Setup};
 
@@ -166,7 +167,7 @@ fn outgoing_and_published_connections_survive_migrations() {
         check(20);
         fixture.lab.restart_daemon(node).unwrap();
     }
-    wait_until("NAT is off", || fixture.migd("B", &["cluster", "nat", "off"]).output().unwrap().stdout == b"off\n");
+    wait_until("NAT is off", || fixture.try_migd("B", &["cluster", "nat", "off"]).stdout == b"off\n");
     check(21);
     load.stop().unwrap();
 
@@ -304,7 +305,7 @@ fn the_last_data_of_a_job_passes_its_gateway_and_the_node_is_left_as_it_was() {
 #[ignore = "slow: waits for probes to time out"]
 fn doctor_finds_a_missing_route_and_filters_that_shadow_migd() {
     let fixture = lab(Network::Routed, 2, 1, 1);
-    let doctor = || tests::fixture::text(&fixture.migd("A", &["doctor"]).output().unwrap().stdout);
+    let doctor = || tests::fixture::text(&fixture.try_migd("A", &["doctor"]).stdout);
     let client = fixture.client_address();
     fixture.sh("A", &format!("ip route add default via {client}"));
     // First without a job: the route is missing, leads to the other node, or is on-link.

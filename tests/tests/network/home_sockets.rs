@@ -155,7 +155,7 @@ fn a_lost_home_node_is_reported_and_the_job_continues() {
         })
     });
     assert!(fixture.migd_output("B", &["ps"]).contains("home A lost"));
-    let doctor = fixture.migd("B", &["doctor"]).output().expect("migd starts");
+    let doctor = fixture.try_migd("B", &["doctor"]);
     assert!(tests::fixture::text(&doctor.stdout).contains("migd stop redis && migd start redis"));
     let _ = [["stop", "redis"], ["start", "redis"]].map(|remedy| fixture.migd_output("B", &remedy));
     fixture.wait_until_it_serves("redis", server);

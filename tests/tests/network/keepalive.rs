@@ -1,7 +1,8 @@
 //! Keepalive options, which a job sets without a trap.
 
 use tests::Fixture;
-use tests::python::{Python, expect};
+use tests::cli::expect;
+use tests::python::Python;
 use tests::wait::wait_until;
 
 /// Has a new, a listening, a connected and an accepted socket.

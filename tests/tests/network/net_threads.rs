@@ -7,10 +7,10 @@ use lab::Spec;
 use lab::demo::wire::Watch;
 use sys::net::capture::CaptureFilter;
 use sys::process::SchedulingAttributes;
+use tests::cli::{assert_says, expect};
 use tests::fixture::{REDIS, REDIS_PORT, binary, text};
 use tests::load::echo;
 use tests::programs::python_echo;
-use tests::python::{assert_says, expect};
 use tests::wait::{eventually, wait_until};
 use tests::{Fixture, Load, Setup};
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use api::{LifecycleRequest, NetworkPolicy, PolicyRule, ServicePort, ServiceTable, Transport, request};
 use lab::{Spec, unique_name};
+use tests::cli::{assert_says, expect};
 use tests::nodes::{harden, nft};
-use tests::python::{Python, assert_says, expect};
+use tests::python::Python;
 use tests::wait::{TIMEOUT, wait_until};
 use tests::{Fixture, Setup};
 

@@ -86,7 +86,7 @@ fn devices_and_firewall_rules_are_obstacles_until_they_are_removed() {
     );
     drop(fixture.run("A", "guarded", &["sh", "-ec", &script]));
     fixture.wait_for_log("A", "guarded", "added");
-    let refusal = fixture.migd("A", &["move", "guarded", "B"]).output().expect("migd starts");
+    let refusal = fixture.try_migd("A", &["move", "guarded", "B"]);
     assert_eq!(refusal.status.code(), Some(3));
     for said in [tests::fixture::text(&refusal.stderr), fixture.migd_output("A", &["inspect", "guarded"])] {
         assert!(remedies.iter().all(|remedy| said.contains(remedy)), "{said}");

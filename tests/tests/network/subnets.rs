@@ -155,7 +155,7 @@ fn a_blocked_tunnel_is_reported_and_prevents_migration() {
         "table inet closed { chain input { type filter hook input priority 0; udp dport 7700 drop; }; }",
     );
     let findings = |at: &str| {
-        let output = fixture.migd(at, &["doctor", "--json"]).output().expect("migd starts");
+        let output = fixture.try_migd(at, &["doctor", "--json"]);
         serde_json::from_slice::<DoctorReport>(&output.stdout).expect("a report").findings
     };
     let is_named = |at, node: &str| {
@@ -163,7 +163,7 @@ fn a_blocked_tunnel_is_reported_and_prevents_migration() {
         findings(at).iter().any(|finding| finding.what.contains(&what) && finding.remedy.contains("UDP port 7700"))
     };
     wait_or_explain(|| format!("{:#?}", findings("A")), || is_named("A", "B"));
-    let refused = fixture.migd("A", &["move", "redis", "B"]).output().expect("migd starts");
+    let refused = fixture.try_migd("A", &["move", "redis", "B"]);
     let message = text(&refused.stderr);
     assert!(!refused.status.success() && message.contains("the tunnel to node B is blocked"), "{message}");
     nft(&fixture, "B", "delete table inet closed");

@@ -11,7 +11,8 @@ use clap::Parser;
 use daemon::{Args, Firewall, Reach, configuration};
 use serde_json::Value;
 use tests::Fixture;
-use tests::stored::{Stored, jobs, start, succeeds, wait_until};
+use tests::cli::succeeds;
+use tests::stored::{Stored, jobs, start};
 
 const STORED: Stored = Stored("0.2.0");
 const CLUSTER: &str = "57ca037e2db117be";
@@ -66,9 +67,7 @@ fn check_nodes(fixture: &Fixture) {
 
 fn check_jobs(fixture: &Fixture) {
     // The shims of the running jobs are gone, as after a reboot.
-    wait_until(fixture, "five jobs have ended", || {
-        jobs(fixture).values().filter(|job| job.exit.is_some()).count() == 5
-    });
+    fixture.wait_until("five jobs have ended", || jobs(fixture).values().filter(|job| job.exit.is_some()).count() == 5);
     let jobs = jobs(fixture);
     for (name, node, address, exit, output) in [
         ("ended", "A", "10.77.9.0", Exit::Code(3), Some("out\nerr\n")),
@@ -122,10 +121,10 @@ fn a_backup_is_restored_and_a_lost_job_restarts_from_its_record() {
 
     // The job may have moved to node E since the backup.
     for node in ["B", "E"] {
-        wait_until(&fixture, "the node is forgotten", || succeeds(&fixture, "A", &["node", "forget", node]));
+        fixture.wait_until("the node is forgotten", || succeeds(&fixture, "A", &["node", "forget", node]));
     }
     let restarted = || jobs(&fixture).remove("restarts").filter(|job| job.state == JobState::Running);
-    wait_until(&fixture, "the job has restarted", || restarted().is_some());
+    fixture.wait_until("the job has restarted", || restarted().is_some());
     let job = restarted().expect("the job runs");
     assert_eq!((&*job.node, &*job.address.to_string()), ("A", "10.77.0.2"));
     fixture.wait_for_log("A", &job.id, "hello /usr 65534 NoNewPrivs:\t1\n");

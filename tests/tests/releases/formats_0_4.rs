@@ -4,11 +4,11 @@
 
 use api::{LifecycleRequest, NetworkPolicy, request};
 use tests::Fixture;
-use tests::python::{assert_says, expect};
-use tests::stored::{Stored, succeeds, wait_until};
+use tests::cli::{assert_says, expect, migd, succeeds};
+use tests::stored::Stored;
 
 use crate::stored_cluster::{
-    self, DEFINED, assert_extends, check_common_cases, cluster, items, migd, named, printed, query, select, send,
+    self, DEFINED, assert_extends, check_common_cases, cluster, items, named, printed, query, select, send,
     stopped_cluster, wait_for_job,
 };
 
@@ -57,7 +57,7 @@ fn binds_keep_their_origins_and_their_writes(fixture: &Fixture) {
     assert!(migd(fixture, "cp tally:/tally.conf -", 0).contains("setting\n"));
     assert_eq!(send(fixture, "10.99.0.1:8086", "c"), "1 abc");
     migd(fixture, "stop tally", 0);
-    wait_until(fixture, "the file is written back", || fixture.sh("A", "cat /srv/disk/tally") == "abc");
+    fixture.wait_until("the file is written back", || fixture.sh("A", "cat /srv/disk/tally") == "abc");
 }
 
 fn containers_keep_their_layers_and_share_their_volume(fixture: &Fixture) {
@@ -87,9 +87,9 @@ fn the_standby_node_takes_the_store_over_and_applies_its_pending_journal() {
     assert_eq!(fixture.sh("B", "cat /srv/disk/ledger/changed /srv/disk/ledger/removed"), "old\nold\n");
     fixture.lab.restart_daemon("B").expect("the daemon starts");
     for command in [&["cluster", "takeover", "--forget", "A"][..], &["node", "forget", "E"]] {
-        wait_until(&fixture, &format!("{command:?} succeeds"), || succeeds(&fixture, "B", command));
+        fixture.wait_until(&format!("{command:?} succeeds"), || succeeds(&fixture, "B", command));
     }
-    wait_until(&fixture, "the job restarts on its copies", || succeeds(&fixture, "B", &["exec", "ledger", "true"]));
+    fixture.wait_until("the job restarts on its copies", || succeeds(&fixture, "B", &["exec", "ledger", "true"]));
     for volume in ["/mnt", "/srv/disk/ledger"] {
         let script = format!(
             "cd {volume}; echo $(ls -A -I lost+found) new/*; cat changed new/name; readlink new/symlink

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tests::Fixture;
-use tests::python::{assert_says, expect};
-use tests::stored::{FakeClocks, Stored, start, succeeds, wait_until};
+use tests::cli::{assert_says, expect, migd, succeeds};
+use tests::stored::{FakeClocks, Stored, start};
 use tests::wait::eventually;
 
 /// The fields of a job that a restart doesn't change.
@@ -40,11 +40,6 @@ pub fn cluster(stored: Stored) -> (Fixture, FakeClocks) {
     }
     wait_for_job(&fixture, "plain", |job| job["exit"] == "lost");
     (fixture, clocks)
-}
-
-/// Runs a command on node A, checks its exit status, and returns its output and errors.
-pub fn migd(fixture: &Fixture, line: &str, status: i32) -> String {
-    expect(fixture, "A", &line.split(' ').collect::<Vec<_>>(), status)
 }
 
 pub fn query(fixture: &Fixture, line: &str) -> Value {
@@ -181,7 +176,7 @@ fn running_and_restarting_jobs_return_with_their_definitions_and_data(stored: St
     assert_says(&migd(fixture, "inspect guarded", 0), &["8085", "192.0.2.0/24"]);
     assert!(fixture.connect("10.99.0.2:8085".parse().expect("an address")).is_err(), "the client is not admitted");
 
-    wait_until(fixture, "the restarting job stays up", || fixture.logs("A", "crashing") == "up\n");
+    fixture.wait_until("the restarting job stays up", || fixture.logs("A", "crashing") == "up\n");
     let (new, old) = (query(fixture, "inspect crashing"), named(&printed(stored, "ps"), "crashing"));
     assert!(new["restarts"].as_u64() > old["restarts"].as_u64(), "the count continues: {new}");
 }
@@ -215,7 +210,7 @@ fn a_container_keeps_its_image_its_layer_and_its_volume(stored: Stored, fixture:
     assert_eq!(send(fixture, "10.99.0.1:8082", "c"), "1 iabc abc iabc");
     // Node C joins with the token in its configuration, and gets the image from node B.
     start(fixture, "C");
-    wait_until(fixture, "node C takes the job", || succeeds(fixture, "B", &["move", "box", "C", "--dry-run"]));
+    fixture.wait_until("node C takes the job", || succeeds(fixture, "B", &["move", "box", "C", "--dry-run"]));
     migd(fixture, "move box C", 0);
     assert_eq!(send(fixture, "10.99.0.3:8082", "d"), "2 iabcd abcd iabcd");
 
@@ -249,7 +244,7 @@ pub fn a_backup_is_restored_and_a_lost_job_restarts_from_its_record(stored: Stor
 
     // The job may have moved to node E since the backup.
     for node in ["B", "E"] {
-        wait_until(&fixture, "the node is forgotten", || succeeds(&fixture, "A", &["node", "forget", node]));
+        fixture.wait_until("the node is forgotten", || succeeds(&fixture, "A", &["node", "forget", node]));
     }
     let job = wait_for_job(&fixture, "upgraded", |job| job["state"] == "running" && job["node"] == "A");
     assert_extends(&job, &select(&named(&printed(stored, "ps"), "upgraded"), "argv address address6 restart_policy"));
@@ -265,7 +260,7 @@ fn the_configuration_takes_effect(fixture: &Fixture) {
 
     let socket = fixture.client().run(|| UdpSocket::bind("0.0.0.0:0")).expect("a socket");
     socket.set_read_timeout(Some(Duration::from_secs(1))).expect("a timeout");
-    wait_until(fixture, "the name server resolves web.migd.internal", || {
+    fixture.wait_until("the name server resolves web.migd.internal", || {
         let question = b"id\0\0\0\x01\0\0\0\0\0\0\x03web\x04migd\x08internal\0\0\x01\0\x01";
         let mut response = [0; 512];
         let received = socket.send_to(question, "10.99.0.1:5300").and_then(|_| socket.recv(&mut response));

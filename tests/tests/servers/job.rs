@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::SocketAddr;
 
 use tests::Fixture;
-use tests::python::expect;
+use tests::cli::expect;
 
 /// The port of the servers that have no usual one.
 pub const PORT: u16 = 7000;

@@ -1,7 +1,7 @@
 //! JVMs that run programs/Counter.java, and their hsperfdata files.
 
 use tests::Fixture;
-use tests::python::expect;
+use tests::cli::expect;
 
 use crate::job::{Job, PORT, Session};
 

@@ -3,9 +3,9 @@
 use std::io::Read;
 
 use tests::Fixture;
+use tests::cli::expect;
 use tests::fixture::text;
 use tests::programs::python_https;
-use tests::python::expect;
 
 use crate::job::{Job, PORT};
 

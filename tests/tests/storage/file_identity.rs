@@ -1,7 +1,7 @@
 //! Files keep their inode number, device number and birth time, or the jobs that depend on them don't migrate.
 
-use tests::line::migd;
-use tests::python::{Python, assert_says, expect};
+use tests::cli::{assert_says, expect, migd};
+use tests::python::Python;
 use tests::{Fixture, Setup};
 
 const REFUSED: i32 = 3;

@@ -43,7 +43,7 @@ impl Scenario {
 
     fn ship(&self, to: &str, options: &[&str]) -> Output {
         let arguments = [&["move", "redis", to], options].concat();
-        self.fixture.migd("A", &arguments).output().expect("migd starts")
+        self.fixture.try_migd("A", &arguments)
     }
 
     fn ship_all(&self, to: &str) {

@@ -6,9 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::Command;
 
+use tests::cli::{assert_says, expect, output as migd};
 use tests::fixture::text;
-use tests::line::output as migd;
-use tests::python::{assert_says, expect};
 use tests::wait::{eventually, wait_until};
 use tests::{Fixture, Setup};
 
@@ -44,7 +43,7 @@ fn in_volume(fixture: &Fixture, script: &str) -> Result<String, String> {
 
 fn await_output(fixture: &Fixture, command: &str, words: &str) {
     eventually(|| {
-        let said = text(&fixture.migd("A", &[command]).output().expect("migd starts").stdout);
+        let said = text(&fixture.try_migd("A", &[command]).stdout);
         if said.contains(words) { Ok(()) } else { Err(format!("no {words:?} in {said}")) }
     });
 }

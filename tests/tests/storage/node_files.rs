@@ -1,7 +1,8 @@
 //! A job's directories in /run follow it, and the node's changes to files around it don't keep it from migrating.
 
 use tests::Fixture;
-use tests::python::{Python, assert_says, expect};
+use tests::cli::{assert_says, expect};
+use tests::python::Python;
 
 #[test]
 fn directories_that_a_job_made_in_run_follow_it() {

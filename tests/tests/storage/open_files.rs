@@ -3,7 +3,8 @@
 
 use lab::Disks;
 use serde_json::Value;
-use tests::python::{Python, assert_says, expect};
+use tests::cli::{assert_says, expect};
+use tests::python::Python;
 use tests::repetitions;
 use tests::{Fixture, Setup};
 
@@ -12,10 +13,7 @@ const REFUSED: i32 = 3;
 /// The codes of the obstacles of a migration to node B, on which the dry run and the real command must agree.
 fn refusal(fixture: &Fixture, options: &[&str]) -> Vec<String> {
     let [dry, real] = [&["--dry-run"][..], &[]].map(|dry_run| {
-        let output = fixture
-            .migd("A", &[&["move", "--json", "job", "B"], dry_run, options].concat())
-            .output()
-            .expect("migd starts");
+        let output = fixture.try_migd("A", &[&["move", "--json", "job", "B"], dry_run, options].concat());
         assert_eq!(output.status.code(), Some(REFUSED), "{output:?}");
         serde_json::from_slice::<Value>(&output.stdout).expect("JSON")
     });

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use api::{StandbyStatus, unix_ms};
 use lab::Shaping;
 use serde_json::Value;
+use tests::cli::{assert_says, migd};
 use tests::figures::{peak_memory_mb, sample};
 use tests::fixture::binary;
-use tests::line::migd;
-use tests::python::{Python, assert_says};
+use tests::python::Python;
 use tests::wait::{eventually, wait_until};
 use tests::{Fixture, Setup, postgresql};
 

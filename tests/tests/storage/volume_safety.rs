@@ -1,23 +1,13 @@
 //! No command or failure deletes or hides a volume's data, and the printed remedies work.
 
 use lab::Shaping;
+use tests::cli::{assert_says, migd, retry};
 use tests::fixture::text;
-use tests::line::migd;
 use tests::processes::kill_all_in;
-use tests::python::assert_says;
-use tests::wait::{eventually, wait_until};
+use tests::wait::wait_until;
 use tests::{Fixture, Setup};
 
 const RUN_FAILED: i32 = 125;
-
-/// Repeats a command until it succeeds.
-fn retry(fixture: &Fixture, line: &str) -> String {
-    eventually(|| {
-        let output = fixture.migd("A", &Vec::from_iter(line.split(' '))).output().expect("migd starts");
-        let said = text(&output.stdout) + &text(&output.stderr);
-        if output.status.success() { Ok(said) } else { Err(said) }
-    })
-}
 
 /// Runs the commands that follow these words in a message, and returns their output.
 fn follow(fixture: &Fixture, message: &str, words: &str) -> String {
@@ -33,7 +23,7 @@ fn start(fixture: &Fixture, name: &str, options: &str) {
 }
 
 fn files(fixture: &Fixture, job: &str) -> String {
-    retry(fixture, &format!("exec {job} ls /srv/mnt"))
+    retry(fixture, "A", &format!("exec {job} ls /srv/mnt"))
 }
 
 /// Restores a backup on node A, whose daemon is down, and starts that daemon.
@@ -116,8 +106,8 @@ fn lost_jobs_start_on_their_last_copies_or_empty() {
     start(&fixture, "stopped", "--node B --restart=always -v only:/srv/mnt");
     migd(&fixture, "stop stopped", 0);
     kill_all_in(&fixture.lab.namespace("B").expect("the node"));
-    assert_says(&retry(&fixture, "node forget B --dry-run"), &["job stopped would be lost", "node C has one"]);
-    assert_says(&retry(&fixture, "node forget B"), &["lost while stopped", "volume only of job stopped"]);
+    assert_says(&retry(&fixture, "A", "node forget B --dry-run"), &["job stopped would be lost", "node C has one"]);
+    assert_says(&retry(&fixture, "A", "node forget B"), &["lost while stopped", "volume only of job stopped"]);
     assert_says(&migd(&fixture, "volume prune --force --diverged", 0), &["copy of old on node C is kept"]);
 
     follow(&fixture, &migd(&fixture, "start old --on A", 1), "later changes");
@@ -154,7 +144,7 @@ fn only_a_removal_makes_a_copy_garbage() {
     restore_store(&mut fixture, &backup);
     wait_until("node B is missed", || migd(&fixture, "volume prune", 1).contains("node B has not registered"));
     fixture.rejoin("B");
-    assert_says(&retry(&fixture, "volume prune"), &["stale copy of moved on node A"]);
+    assert_says(&retry(&fixture, "A", "volume prune"), &["stale copy of moved on node A"]);
     migd(&fixture, "run -v moved:/srv/mnt -v young:/srv/media ls /srv/mnt/one /srv/media/two", 0);
 }
 
@@ -175,7 +165,7 @@ fn a_source_that_dies_after_the_commit_has_a_stale_copy() {
     fixture.sh("B", "tc qdisc del dev eth0 root");
     fixture.rejoin("B");
     assert_says(&migd(&fixture, "volume inspect /srv/db", 0), &["B:/srv/db (stale"]);
-    retry(&fixture, "move db B");
+    retry(&fixture, "A", "move db B");
 }
 
 #[test]
@@ -197,7 +187,7 @@ fn a_lost_directory_gives_way_to_its_replacement_also_after_an_older_backup() {
     start(&fixture, "db", "--node C --restart=always -v /srv/db:/srv/mnt");
     migd(&fixture, "move db B", 0);
     kill_all_in(&fixture.lab.namespace("B").expect("the node"));
-    retry(&fixture, "node forget B");
+    retry(&fixture, "A", "node forget B");
     let backup = fixture.path("backup");
     migd(&fixture, &format!("cluster backup {backup}"), 0);
 
@@ -208,8 +198,8 @@ fn a_lost_directory_gives_way_to_its_replacement_also_after_an_older_backup() {
 
     fixture.lab.kill_daemon("A").unwrap();
     restore_store(&mut fixture, &backup);
-    retry(&fixture, "move db A");
-    wait_until("the path names one volume", || retry(&fixture, "volume ls -q") == "/srv/db\n");
+    retry(&fixture, "A", "move db A");
+    wait_until("the path names one volume", || retry(&fixture, "A", "volume ls -q") == "/srv/db\n");
 }
 
 #[test]
@@ -228,7 +218,7 @@ fn a_start_that_is_interrupted_before_its_claim_leaves_no_volume_behind() {
 
     start(&fixture, "db", "-v /srv/db:/srv/mnt");
     migd(&fixture, "rm -f db", 0);
-    assert_eq!(retry(&fixture, "run --node B -v /srv/db:/srv/mnt ls /srv/mnt"), "file\n");
+    assert_eq!(retry(&fixture, "A", "run --node B -v /srv/db:/srv/mnt ls /srv/mnt"), "file\n");
 }
 
 #[test]
@@ -256,12 +246,12 @@ fn checkpoints_and_their_successors_outlast_an_older_backup() {
     }
     fixture.lab.kill_daemon("A").unwrap();
     restore_store(&mut fixture, &backup);
-    retry(&fixture, "volume prune");
+    retry(&fixture, "A", "volume prune");
     migd(&fixture, "start replaced", 0);
     assert_eq!(files(&fixture, "replaced"), "file\n");
     assert_says(&migd(&fixture, "image prune --all", 1), &["migd restore FILE"]);
     for name in ["older", "younger"] {
-        retry(&fixture, &format!("restore {} --node B", fixture.path(name)));
+        retry(&fixture, "A", &format!("restore {} --node B", fixture.path(name)));
         migd(&fixture, &format!("exec {name} ls /{name} /layer /srv/mnt/file"), 0);
     }
     follow(&fixture, &migd(&fixture, "image prune --all", 1), "its files");
@@ -288,9 +278,9 @@ fn a_restore_that_fails_together_with_the_store_leaves_the_job_in_its_file() {
     restore_store(&mut fixture, &backup);
     fixture.rejoin("B");
     // This waits until all nodes have registered their jobs.
-    retry(&fixture, "volume prune");
+    retry(&fixture, "A", "volume prune");
     assert_eq!(migd(&fixture, "ps -aq", 0), "");
-    retry(&fixture, &format!("restore {file} --node B"));
+    retry(&fixture, "A", &format!("restore {file} --node B"));
     assert_eq!(job.run("len(data) >> 20"), "8");
 }
 
@@ -313,7 +303,7 @@ fn a_backup_revives_no_checkpoint_that_was_restored_or_removed() {
     fixture.lab.kill_daemon("A").unwrap();
     restore_store(&mut fixture, &backup);
     // This waits until all nodes have registered their jobs.
-    retry(&fixture, "volume prune");
+    retry(&fixture, "A", "volume prune");
     assert_eq!(migd(&fixture, "ps -aq", 0).lines().count(), 3, "{}", migd(&fixture, "ps -a", 0));
     migd(&fixture, "start stopped", 0);
     migd(&fixture, &format!("restore {}", fixture.path("kept")), 0);
@@ -343,12 +333,12 @@ fn a_repeated_fetch_waits_for_the_running_one() {
     let sum = migd(&fixture, "run --rm -v data:/srv/mnt cksum /srv/mnt/file", 0);
     let line = ["run", "--rm", "-w", "/", "-v", "data:/srv/mnt", "cksum", "/srv/mnt/file"];
     let outputs = std::thread::scope(|scope| {
-        [(); 3].map(|()| scope.spawn(|| fixture.migd("B", &line).output().unwrap())).map(|run| run.join().unwrap())
+        [(); 3].map(|()| scope.spawn(|| fixture.try_migd("B", &line))).map(|run| run.join().unwrap())
     });
     for output in outputs {
         let error = text(&output.stderr);
         assert!(text(&output.stdout) == sum || error.contains("in use") || error.contains("meanwhile"), "{error}");
     }
     assert_says(&migd(&fixture, "volume ls", 0), &["A (stale"]);
-    assert_eq!(retry(&fixture, "run --rm --node B -w / -v data:/srv/mnt cksum /srv/mnt/file"), sum);
+    assert_eq!(retry(&fixture, "A", "run --rm --node B -w / -v data:/srv/mnt cksum /srv/mnt/file"), sum);
 }

@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use lab::Disks;
 use serde_json::Value;
+use tests::cli::{assert_says, expect};
 use tests::fixture::text;
 use tests::processes::kill_all_in;
-use tests::python::{Python, assert_says, expect};
+use tests::python::Python;
 use tests::{Fixture, Setup};
 
 const REFUSED: i32 = 3;
@@ -32,7 +33,7 @@ fn cat(fixture: &Fixture, node: &str, options: &[&str], path: &str, status: i32)
 fn forget(fixture: &Fixture, node: &str) -> String {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        let output = fixture.migd("A", &["node", "forget", node]).output().expect("migd starts");
+        let output = fixture.try_migd("A", &["node", "forget", node]);
         if output.status.success() {
             return text(&output.stdout) + &text(&output.stderr);
         }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use api::{DecisionState, Exit, Motive};
 use lab::Resources;
-use tests::python::assert_says;
+use tests::cli::assert_says;
 use tests::wait::{eventually, wait_until};
 use tests::{Fixture, Setup};
 

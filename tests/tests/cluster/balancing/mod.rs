@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 
 use api::{BalanceMode, BalanceReport, DecisionState, Initiator, MigrationRecord, Motive};
 use tests::Fixture;
-use tests::line::migd_on as migd;
-use tests::python::assert_says;
+use tests::cli::{assert_says, migd_on as migd};
 use tests::wait::eventually;
 
 fn report(fixture: &Fixture, line: &str) -> BalanceReport {

@@ -1,7 +1,7 @@
 //! Files and read-only directories, which stay on their node.
 
 use serde_json::json;
-use tests::python::{assert_says, expect};
+use tests::cli::{assert_says, expect};
 use tests::wait::wait_until;
 use tests::{Fixture, Setup};
 
@@ -100,7 +100,7 @@ fn a_start_reads_the_origin_or_else_the_latest_copy() {
     assert_eq!(seen(&fixture), "2 2");
     assert_says(&refused(&fixture, "refresh box", 1), &["can't refresh", "on node B"]);
     fixture.reboot("B");
-    wait_until("the origin is read", || fixture.migd("A", &["refresh", "box"]).output().unwrap().status.success());
+    wait_until("the origin is read", || fixture.try_migd("A", &["refresh", "box"]).status.success());
     assert_eq!(seen(&fixture), "2 3");
 }
 
@@ -113,9 +113,7 @@ fn a_container_with_a_file_restarts_after_the_loss_of_its_only_node() {
     let line = format!("run -d --name box --restart --image {image} -v /srv/file:/file:ro");
     expect(&fixture, "B", &Vec::from_iter(line.split(' ')), 0);
     fixture.lab.cut_power("B").unwrap();
-    wait_until("the node is forgotten", || {
-        fixture.migd("A", &["node", "forget", "B"]).output().unwrap().status.success()
-    });
+    wait_until("the node is forgotten", || fixture.try_migd("A", &["node", "forget", "B"]).status.success());
     assert_eq!(words(&fixture, "box", "cat /file"), "1");
 }
 
@@ -164,7 +162,7 @@ fn a_writable_file_is_kept_while_its_origin_is_down() {
     migd(&fixture, "rm -f box", &[]);
     fixture.reboot("B");
     let line = format!("run --rm --image {image} -v /srv/state:/state cat /state");
-    let read = || fixture.migd("B", &Vec::from_iter(line.split(' '))).output().unwrap();
+    let read = || fixture.try_migd("B", &Vec::from_iter(line.split(' ')));
     assert_eq!(
         tests::wait::eventually(|| Some(read()).filter(|it| it.status.success()).ok_or("refused".to_owned())).stdout,
         b"0\n1\n2\n"
@@ -255,6 +253,6 @@ fn a_failover_has_the_standbys_copy() {
         |field: &str| !crate::containers::json(&fixture, "A", "ps")[0].pointer(field).is_none_or(|it| it.is_null());
     wait_until("it can fail over", || has("/witness") && has("/standby/since_ms"));
     fixture.lab.cut_power("B").unwrap();
-    let read = || fixture.migd("A", &["exec", "plain", "cat", "/mnt/x"]).output().unwrap().stdout;
+    let read = || fixture.try_migd("A", &["exec", "plain", "cat", "/mnt/x"]).stdout;
     tests::wait::eventually(|| (read() == b"1\n").then_some(()).ok_or("it doesn't run".to_owned()));
 }

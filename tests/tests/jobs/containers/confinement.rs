@@ -1,7 +1,7 @@
 //! Seccomp profiles, the device filter and the container's cgroup. The case `confined` of `make machines` has limits.
 
 use serde_json::json;
-use tests::python::assert_says;
+use tests::cli::assert_says;
 use tests::{Fixture, Setup};
 
 use super::{RUN_FAILED, exec, image, migd, refused};

@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 
 use serde_json::json;
-use tests::python::assert_says;
+use tests::cli::assert_says;
 use tests::wait::{eventually, wait_until};
 use tests::{Fixture, Load};
 
@@ -105,7 +105,7 @@ fn a_lost_container_restarts_from_another_copy_of_its_image() {
     fixture.lab.kill_daemon("B").unwrap();
     shims.into_iter().for_each(tests::processes::kill);
     eventually(|| {
-        let output = fixture.migd("A", &["node", "forget", "B"]).output().unwrap();
+        let output = fixture.try_migd("A", &["node", "forget", "B"]);
         if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
     });
     fixture.wait_until_it_serves("web", address);

@@ -4,8 +4,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 
 use serde_json::json;
+use tests::cli::assert_says;
 use tests::fixture::REDIS_PORT;
-use tests::python::{Python, assert_says};
+use tests::python::Python;
 use tests::{Fixture, Load, Setup};
 
 use super::{REFUSED, exec, image, image_count, json, migd, refused, server};
@@ -96,7 +97,7 @@ fn a_command_goes_on_and_only_missing_layers_are_sent() {
     assert_eq!(ask("echo b >&3; echo $$ $(cat /tmp/log) $(cut -d' ' -f 1,2 <&4)"), format!("{pid} a b 1 (sh)"));
 
     // A target that fails after it has created the processes leaves the job running.
-    let aborted = fixture.migd("A", &["move", "first", "A", "--max-downtime", "1us"]).output().unwrap();
+    let aborted = fixture.try_migd("A", &["move", "first", "A", "--max-downtime", "1us"]);
     assert!(!aborted.status.success());
     fixture.wait_until_empty("A");
     assert_eq!(ask("echo $$"), pid);

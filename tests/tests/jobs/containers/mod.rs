@@ -13,7 +13,7 @@ mod web_stack;
 use std::net::SocketAddr;
 
 use serde_json::Value;
-use tests::python::expect;
+use tests::cli::{migd as refused, words};
 use tests::{Fixture, image};
 
 const REFUSED: i32 = 3;
@@ -22,17 +22,12 @@ const RUN_FAILED: i32 = 125;
 
 /// Runs `migd` for node A with arguments that contain no spaces, followed by `more`. It must succeed.
 fn migd(fixture: &Fixture, line: &str, more: &[&str]) -> String {
-    fixture.migd_output("A", &[&line.split(' ').collect::<Vec<_>>(), more].concat())
+    fixture.migd_output("A", &words(line, more))
 }
 
 /// Runs a shell script in a job, and returns its output.
 fn exec(fixture: &Fixture, job: &str, script: &str) -> String {
     migd(fixture, &format!("exec {job} sh -ec"), &[script])
-}
-
-/// Like [`migd`], for a command that must fail with this status. Returns its messages.
-fn refused(fixture: &Fixture, line: &str, status: i32) -> String {
-    expect(fixture, "A", &line.split(' ').collect::<Vec<_>>(), status)
 }
 
 fn json(fixture: &Fixture, node: &str, line: &str) -> Value {

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use tests::Fixture;
-use tests::python::assert_says;
+use tests::cli::assert_says;
 
 use super::{RUN_FAILED, exec, image, json, migd, refused};
 

@@ -3,7 +3,7 @@
 use api::{Alias, Bind, ImageRef, JobDefinition, LifecycleRequest, Mount, Relabeling, RequestedSource, request};
 use serde_json::json;
 use tests::Fixture;
-use tests::python::assert_says;
+use tests::cli::assert_says;
 
 use super::{REFUSED, exec, migd, refused};
 
@@ -57,7 +57,7 @@ fn it_supplies_images_mounts_and_labels_on_each_node() {
     assert_says(&exec(&fixture, "pod/side", "cat /proc/1/status"), &["Groups:\t7 \n", "CapBnd:\t0000000000000020"]);
 
     // The job stays while the target lacks the image or a shared directory.
-    assert!(!fixture.migd("A", &["move", "pod", "B"]).output().unwrap().status.success());
+    assert!(!fixture.try_migd("A", &["move", "pod", "B"]).status.success());
     lend(&fixture, "B");
     let mut shared = Bind::new("A", "/srv/local", false);
     shared.must_be_shared = true;

@@ -2,7 +2,7 @@
 
 use api::added_containers::{ContainerAction, ContainerRequest};
 use serde_json::{Value, json};
-use tests::python::{assert_says, expect};
+use tests::cli::{assert_says, expect};
 use tests::wait::wait_until;
 use tests::{Fixture, Setup};
 
@@ -16,7 +16,7 @@ fn run(fixture: &Fixture, name: &str, options: &str, script: &str) {
     let image = image::build(fixture, name, &format!("echo {name} >own"), json!({}));
     let job = if name == "pod" { "" } else { "--job pod" };
     let line = format!("run -d {job} --name {name} --image {image} {options} sh -ec");
-    migd(fixture, &Vec::from_iter(line.split_whitespace()).join(" "), &[script]);
+    migd(fixture, &line, &[script]);
 }
 
 fn words(fixture: &Fixture, container: &str, script: &str) -> String {
@@ -270,9 +270,7 @@ fn a_lost_job_restarts_with_all_of_them() {
     wait_until("the standby copy has it", || copied_ms() > Some(written_ms));
     migd(&fixture, "update --allow-stale 1h pod", &[]);
     fixture.lab.cut_power("B").unwrap();
-    wait_until("the node is forgotten", || {
-        fixture.migd("A", &["node", "forget", "B"]).output().unwrap().status.success()
-    });
+    wait_until("the node is forgotten", || fixture.try_migd("A", &["node", "forget", "B"]).status.success());
     assert_eq!(words(&fixture, "pod/side", "cat /own /data/file; echo $WHO"), "side kept side");
 }
 

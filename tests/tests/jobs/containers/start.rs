@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use tests::Fixture;
-use tests::python::assert_says;
+use tests::cli::assert_says;
 
 use super::{RUN_FAILED, exec, image, image_count, json, migd, refused, server, volumes};
 
@@ -55,7 +55,7 @@ fn a_container_is_confined_as_in_docker() {
         "mknod /zero c 1 5 || exit 0; head -c 1 /zero",
         "mknod /srv/data/zero c 1 5 || exit 0; head -c 1 /srv/data/zero",
     ] {
-        let output = fixture.migd("A", &["exec", "web", "sh", "-c", script]).output().unwrap();
+        let output = fixture.try_migd("A", &["exec", "web", "sh", "-c", script]);
         assert_eq!(output.status.code().map(|code| (1..125).contains(&code) || code == 255), Some(true), "{script}");
     }
     // Names resolve, and any user may bind a low port.
@@ -92,7 +92,7 @@ fn volumes_and_files_are_mounted_as_in_docker() {
     tests::wait::wait_until("the image's check passes", || migd(&fixture, "ps box", &[]).contains("healthy"));
 
     let id = json(&fixture, "B", "image ls")[0]["id"].as_str().unwrap().to_owned();
-    assert_says(&tests::python::expect(&fixture, "B", &["image", "rm", &id], 1), &["box"]);
+    assert_says(&tests::cli::expect(&fixture, "B", &["image", "rm", &id], 1), &["box"]);
     for node in ["A", "B"] {
         assert_eq!(json(&fixture, node, "image prune --all")["images"], json!([]));
     }

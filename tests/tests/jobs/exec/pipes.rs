@@ -5,9 +5,9 @@ use std::process::{ChildStdin, ChildStdout, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use tests::Fixture;
+use tests::cli::{assert_says, expect};
 use tests::fixture::{Process, text};
 use tests::pattern::Pattern;
-use tests::python::{assert_says, expect};
 
 use tests::wait::wait_until;
 

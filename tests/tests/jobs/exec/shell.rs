@@ -1,7 +1,7 @@
 //! Interactive shells.
 
 use tests::Fixture;
-use tests::python::{assert_says, expect};
+use tests::cli::{assert_says, expect};
 use tests::repetitions;
 
 use tests::terminal::Terminal;

@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use api::stats::ClusterStats;
 use api::{Cpus, JobLoad};
 use lab::Resources;
-use tests::python::{assert_says, expect};
+use tests::cli::{assert_says, expect};
 use tests::terminal::Terminal;
 use tests::wait::eventually;
 use tests::{Fixture, Setup};

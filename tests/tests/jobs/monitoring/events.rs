@@ -5,8 +5,8 @@ use std::process::Stdio;
 use std::sync::mpsc;
 
 use api::Event;
+use tests::cli::{assert_says, expect};
 use tests::fixture::Process;
-use tests::python::{assert_says, expect};
 use tests::wait::{TIMEOUT, eventually};
 use tests::{Fixture, Setup};
 

@@ -6,13 +6,13 @@ use std::process::Stdio;
 use api::RecordedOutcome::{Aborted, InProgress, Moved, Refused};
 use api::{Initiator, JobState, MigrationRecord, RecordedOutcome};
 use tests::Fixture;
+use tests::cli::{assert_says, expect};
 use tests::fixture::{Process, text};
-use tests::python::{assert_says, expect};
 use tests::wait::eventually;
 
 /// The records that a node lists, and its warnings.
 fn history(fixture: &Fixture, at: &str, arguments: &[&str]) -> (Vec<MigrationRecord>, String) {
-    let output = fixture.migd(at, &[&["history", "--json"], arguments].concat()).output().expect("migd starts");
+    let output = fixture.try_migd(at, &[&["history", "--json"], arguments].concat());
     assert!(output.status.success(), "{}", text(&output.stderr));
     (serde_json::from_slice(&output.stdout).expect("records"), text(&output.stderr))
 }
@@ -90,7 +90,7 @@ fn a_migration_whose_daemon_dies_gets_its_outcome() {
     fixture.rejoin("B");
     let begun = await_last(&fixture, "B", InProgress);
     eventually(|| {
-        let output = fixture.migd("B", &["move", "--cancel", "web"]).output().expect("migd starts");
+        let output = fixture.try_migd("B", &["move", "--cancel", "web"]);
         output.status.success().then_some(()).ok_or_else(|| text(&output.stderr))
     });
     assert_eq!(await_last(&fixture, "B", Aborted).id, begun.id);

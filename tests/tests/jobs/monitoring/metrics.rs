@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
+use tests::cli::expect;
 use tests::fixture::text;
-use tests::python::expect;
 use tests::wait::eventually;
 use tests::{Fixture, Setup};
 

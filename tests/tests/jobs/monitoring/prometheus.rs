@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::process::Command;
 
 use serde_json::Value;
+use tests::cli::expect;
 use tests::fixture::{Process, REDIS, REDIS_PORT, text};
 use tests::load::redis;
-use tests::python::expect;
 use tests::wait::eventually;
 use tests::{Fixture, Load};
 

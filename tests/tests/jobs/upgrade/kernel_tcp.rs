@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::net::SocketAddr;
 
-use tests::python::{assert_says, expect};
+use tests::cli::{assert_says, expect};
 use tests::{Fixture, Load, load};
 
 use super::{FAILED, PYTHON, exchange, run};

@@ -9,8 +9,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
 
 use serde_json::Value;
+use tests::cli::{assert_says, expect};
 use tests::fixture::{Process, text};
-use tests::python::{assert_says, expect};
 use tests::wait::wait_until;
 use tests::{Fixture, Load, load, repetitions};
 

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use tests::Fixture;
+use tests::cli::expect;
 use tests::fixture::text;
 use tests::programs::{go_version, nginx_configuration};
-use tests::python::expect;
 
 use super::http::{serving, version, visitors};
 use super::{PYTHON, install, run};

@@ -1,6 +1,7 @@
 //! Connections whose descriptors are restored during pre-copy, and the changes that follow: see `idle_sockets.py`.
 
-use tests::python::{Python, expect};
+use tests::cli::expect;
+use tests::python::Python;
 use tests::{Fixture, Setup};
 
 use super::precopy::migrate_with_change;

@@ -10,8 +10,9 @@ mod sleeping_threads;
 use std::process::Command;
 
 use api::MigrationOutcome;
+use tests::cli::expect;
 use tests::fixture::text;
-use tests::python::{Python, expect};
+use tests::python::Python;
 use tests::wait::wait_until;
 use tests::{Fixture, Setup, repetitions};
 
@@ -37,7 +38,7 @@ fn migrate_busy(fixture: &Fixture, name: &str) {
     fixture.wait_for_log("A", name, "\n");
     for (target, connections) in [("B", "1"), ("A", "3")].into_iter().cycle().take(repetitions(3, 30)) {
         let arguments = ["move", name, target, "--timeout", "2m", "--connections", connections];
-        let moved = fixture.migd("A", &arguments).output().expect("migd starts");
+        let moved = fixture.try_migd("A", &arguments);
         let before = correct_lines();
         assert!(moved.status.success(), "seed {seed}: {}\n{}", text(&moved.stderr), fixture.state_logs());
         wait_until("the program continues", || correct_lines() > before + 1);

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use tests::Fixture;
-use tests::python::{Python, expect};
+use tests::cli::expect;
+use tests::python::Python;
 
 /// Keeps enough memory dirty for a second round of about two seconds.
 const DIRTY: &str = "

@@ -1,6 +1,7 @@
 //! Threads that are dumped before the pause, and events that end their sleep.
 
-use tests::python::{Python, expect};
+use tests::cli::expect;
+use tests::python::Python;
 use tests::wait::wait_until;
 use tests::{Fixture, Setup};
 
@@ -80,7 +81,7 @@ fn an_abort_and_a_dry_run_release_them() {
         statuses.flat_map(std::fs::read_to_string).any(|status| !status.contains("TracerPid:\t0"))
     };
     for options in [&["--dry-run"][..], &["--max-downtime", "1ms"]] {
-        fixture.migd("A", &[&["move", "job", "B"], options].concat()).output().expect("migd starts");
+        let _outcome = fixture.try_migd("A", &[&["move", "job", "B"], options].concat());
         wait_until("no thread is traced", || !is_traced());
     }
     fixture.move_job("job", "A", "B");

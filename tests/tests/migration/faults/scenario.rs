@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::PathBuf;
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -60,11 +60,12 @@ impl Scenario {
             moment => self.wait_for_progress(moment, &events),
         }?;
         let cancelled = self.inject(round.fault, lasting)?;
+        // The daemon repeats an attempt that met a transient obstacle, so the owner isn't final before this.
+        let last_event = wait_for_end(&events)?;
         let owner = eventually(|| match self.owner() {
             Err(error) if !round.is_survivable() => self.check_lost().context(error).map(|()| None),
             owner => owner.map(Some),
         });
-        let last_event = events.try_iter().last();
         let said = || format!("the last event was {last_event:?}");
         let Some(owner) = owner.with_context(said)? else { return Ok(Ending::Lost) };
         client.finish().with_context(|| format!("the client's connection broke; {}", said()))?;
@@ -262,6 +263,18 @@ impl Scenario {
             let pid = self.fixture.lab.jobs(owner)?.pop().and_then(|job| job.pid).context("the job has no PID")?;
             self.job.while_writing(&self.fixture, || check_untraced(pid))
         })
+    }
+}
+
+/// Waits until a migration's request has been answered or its connection has broken, and returns the last event.
+fn wait_for_end(events: &Receiver<MigrationEvent>) -> Result<Option<MigrationEvent>> {
+    let (deadline, mut last) = (Instant::now() + RECOVERY_TIMEOUT, None);
+    loop {
+        match events.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+            Ok(event) => last = Some(event),
+            Err(RecvTimeoutError::Disconnected) => return Ok(last),
+            Err(RecvTimeoutError::Timeout) => bail!("the migration is stuck after {last:?}"),
+        }
     }
 }
 

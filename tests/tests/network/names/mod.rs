@@ -8,7 +8,8 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use name_server::NameServer;
-use tests::python::{Python, assert_says, expect};
+use tests::cli::{assert_says, expect};
+use tests::python::Python;
 use tests::{Fixture, Setup};
 
 /// The addresses that the nodes' name servers return for every outside name.

@@ -5,8 +5,9 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::process::Stdio;
 
 use tests::Fixture;
+use tests::cli::{assert_says, expect};
 use tests::fixture::Process;
-use tests::python::{Python, assert_says, expect};
+use tests::python::Python;
 
 /// Echo servers that say goodbye after the client's end of stream.
 const SERVERS: &str = "

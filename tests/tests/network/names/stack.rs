@@ -6,8 +6,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
+use tests::cli::expect;
 use tests::load::{self, Shared};
-use tests::python::{Python, expect};
+use tests::python::Python;
 use tests::{Fixture, Load};
 
 use super::use_stub_resolver;

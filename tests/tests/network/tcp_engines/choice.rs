@@ -1,6 +1,7 @@
 //! How a job gets its engine, and keeps it.
 
-use tests::python::{Python, assert_says};
+use tests::cli::assert_says;
+use tests::python::Python;
 use tests::wait::wait_until;
 use tests::{Fixture, Setup};
 
@@ -85,7 +86,7 @@ fn a_switch_outlasts_the_node() {
     // At once: the switch must be in the store when the command returns.
     fixture.lab.kill_daemon("B").unwrap();
     tests::processes::kill_all_in(&fixture.lab.namespace("B").unwrap());
-    wait_until("node B is forgotten", || tests::stored::succeeds(&fixture, "A", &["node", "forget", "B"]));
+    wait_until("node B is forgotten", || tests::cli::succeeds(&fixture, "A", &["node", "forget", "B"]));
     wait_until("the job is replaced", || {
         fixture.lab.jobs("A").unwrap().iter().any(|job| job.node == "A" && job.pid.is_some())
     });

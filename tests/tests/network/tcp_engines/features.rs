@@ -6,9 +6,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use lab::{Spec, unique_name};
+use tests::cli::assert_says;
 use tests::counter::Counter;
 use tests::fixture::{Process, REDIS, REDIS_PORT};
-use tests::python::{Python, assert_says};
+use tests::python::Python;
 use tests::wait::{TIMEOUT, wait_until};
 use tests::{Fixture, Setup};
 

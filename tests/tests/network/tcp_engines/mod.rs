@@ -11,16 +11,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde_json::Value;
 use tests::Fixture;
-use tests::line::output as migd;
-use tests::python::{Python, expect};
+use tests::cli::{migd as refused, output as migd};
+use tests::python::Python;
 
 const KERNEL: &str = "kernel";
 const USER: &str = "user";
-
-/// Like [`migd`], for a command that must fail with this status. Returns its messages.
-fn refused(fixture: &Fixture, line: &str, status: i32) -> String {
-    expect(fixture, "A", &Vec::from_iter(line.split(' ')), status)
-}
 
 fn inspect(fixture: &Fixture, job: &str) -> Value {
     serde_json::from_str(&migd(fixture, &format!("inspect --json {job}"))).expect("JSON")

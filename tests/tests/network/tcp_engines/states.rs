@@ -4,7 +4,8 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
 use tests::Fixture;
-use tests::python::{Python, assert_says};
+use tests::cli::assert_says;
+use tests::python::Python;
 
 use super::{KERNEL, USER, addresses, migd, refused};
 

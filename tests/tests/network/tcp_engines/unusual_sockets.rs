@@ -7,7 +7,8 @@ use std::time::Duration;
 use sys::libc::{AF_INET, IPPROTO_TCP, SOCK_RAW};
 use sys::socket::socket;
 use tests::Fixture;
-use tests::python::{Python, assert_says};
+use tests::cli::assert_says;
+use tests::python::Python;
 use tests::wait::wait_until;
 
 use super::{KERNEL, USER, migd, refused};

@@ -45,7 +45,7 @@ fn upgrade_node_by_node(release: Release, order: [&str; 3]) {
         lab.wait_for_shim(node, &binary());
     }
     for (job, node) in jobs.iter().zip(order) {
-        let refused = lab.fixture.migd("A", &["move", &job.name, node]).output().expect("migd starts");
+        let refused = lab.fixture.try_migd("A", &["move", &job.name, node]);
         assert!(!refused.status.success(), "a current shim needs no renewal");
     }
     counters.iter_mut().for_each(|counter| counter.steps(50));
@@ -94,7 +94,7 @@ fn an_older_node_takes_jobs_but_none_with_constraints() {
     let mut lab = Mixed::new(SECOND, 2, Disks::Separate);
     lab.upgrade(&["A"]);
     let migd = |line: &str| {
-        let output = lab.fixture.migd("A", &line.split(' ').collect::<Vec<_>>()).output().expect("migd starts");
+        let output = lab.fixture.try_migd("A", &line.split(' ').collect::<Vec<_>>());
         (output.status.code(), tests::fixture::text(&output.stderr))
     };
     for name in ["one", "two", "three"] {
@@ -147,7 +147,7 @@ fn an_older_node_takes_a_job_only_with_the_user_space_engine() {
         let fixture = &lab.fixture;
         let migd = |line: &str| drop(fixture.migd_output("A", &Vec::from_iter(line.split(' '))));
         let assert_refused = |node, line: &str| {
-            let output = fixture.migd(node, &Vec::from_iter(line.split(' '))).output().expect("migd starts");
+            let output = fixture.try_migd(node, &Vec::from_iter(line.split(' ')));
             let text = tests::fixture::text(&[output.stdout, output.stderr].concat());
             assert!(!output.status.success() && text.contains("node B runs an older release"), "{line}: {text}");
         };
@@ -180,10 +180,7 @@ fn an_older_node_takes_no_container() {
     for (line, status) in
         [(&["move", "box", "B"][..], 3), (&["run", "--node", "B", "--rootfs", &root, "/busybox"], 125)]
     {
-        tests::python::assert_says(
-            &tests::python::expect(fixture, "A", line, status),
-            &["node B", "can't run containers"],
-        );
+        tests::cli::assert_says(&tests::cli::expect(fixture, "A", line, status), &["node B", "can't run containers"]);
     }
 }
 

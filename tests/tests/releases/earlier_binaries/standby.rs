@@ -3,7 +3,7 @@
 
 use api::{JobEntry, JobState, unix_ms};
 use lab::Disks;
-use tests::python::{assert_says, expect};
+use tests::cli::{assert_says, expect};
 use tests::wait::wait_until;
 
 use super::mixed::{FOURTH, Mixed};
@@ -42,8 +42,7 @@ fn a_job_fails_over_after_its_copies_were_upgraded() {
         let since_ms = Some(unix_ms());
         wait_until(&format!("job db is protected on node {node} by node {standby}"), || {
             let jobs: Vec<JobEntry> =
-                serde_json::from_slice(&lab.fixture.migd("A", &["ps", "--json"]).output().unwrap().stdout)
-                    .unwrap_or_default();
+                serde_json::from_slice(&lab.fixture.try_migd("A", &["ps", "--json"]).stdout).unwrap_or_default();
             jobs.iter().any(|job| {
                 let copy = job.service.standby.as_ref().filter(|it| it.node.as_deref() == Some(standby));
                 (job.state, job.node.as_str()) == (JobState::Running, node)

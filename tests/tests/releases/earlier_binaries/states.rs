@@ -1,8 +1,8 @@
 //! A cluster of an earlier release with jobs in every state is upgraded node by node, under an open connection.
 
 use lab::Disks;
+use tests::cli::{expect, migd, words};
 use tests::counter::Counter;
-use tests::python::expect;
 use tests::wait::wait_until;
 
 use super::mixed::{FOURTH, Mixed, Release, THIRD};
@@ -10,11 +10,6 @@ use super::mixed::{FOURTH, Mixed, Release, THIRD};
 const JOBS: [&str; 7] = ["running", "stopped", "exited", "moved", "started-on", "restarting", "checkpointed"];
 /// Fails at once while its volume has the file `fail`.
 const PROGRAM: &str = "[ ! -e /mnt/fail ] && exec sleep 1000";
-
-#[track_caller]
-fn migd(lab: &Mixed, line: &str, more: &[&str]) -> String {
-    expect(&lab.fixture, "A", &[&line.split(' ').collect::<Vec<_>>(), more].concat(), 0)
-}
 
 #[test]
 #[ignore = "slow: needs earlier releases"]
@@ -39,12 +34,23 @@ fn upgrade_with_jobs(release: Release) {
             1 => format!("--rootfs {root}"),
             _ => format!("-v /srv/{job}:/mnt"),
         };
-        migd(
-            &lab,
-            &format!("run -d --node B --name {job} --restart=unless-stopped --stop-timeout 0 -w / {storage} -- sh -c"),
-            &[PROGRAM],
+        expect(
+            &lab.fixture,
+            "A",
+            &words(
+                &format!(
+                    "run -d --node B --name {job} --restart=unless-stopped --stop-timeout 0 -w / {storage} -- sh -c"
+                ),
+                &[PROGRAM],
+            ),
+            0,
         );
-        migd(&lab, &format!("exec {job} sh -c"), &[&format!("busybox mkdir -p /mnt; echo {job} >/mnt/data")]);
+        expect(
+            &lab.fixture,
+            "A",
+            &words(&format!("exec {job} sh -c"), &[&format!("busybox mkdir -p /mnt; echo {job} >/mnt/data")]),
+            0,
+        );
     }
     for line in [
         "stop stopped started-on restarting",
@@ -53,31 +59,34 @@ fn upgrade_with_jobs(release: Release) {
         "stop moved",
         "start started-on --on A",
     ] {
-        migd(&lab, line, &[]);
+        migd(&lab.fixture, line, 0);
     }
     lab.fixture.sh("B", "touch /srv/restarting/fail");
-    migd(&lab, "start restarting", &[]);
-    migd(&lab, "checkpoint checkpointed -o", &[&file]);
+    migd(&lab.fixture, "start restarting", 0);
+    expect(&lab.fixture, "A", &words("checkpoint checkpointed -o", &[&file]), 0);
 
     for node in ["B", "A", "C"] {
         lab.upgrade(&[node]);
         counter.steps(50);
     }
     lab.fixture.sh("B", "rm /srv/restarting/fail");
-    migd(&lab, "restore", &[&file]);
+    expect(&lab.fixture, "A", &words("restore", &[&file]), 0);
     for job in JOBS {
         let find = || {
             serde_json::from_str::<api::JobView>(&lab.fixture.migd_output("A", &["inspect", "--json", job]))
                 .expect("JSON")
         };
         let address = find().address;
-        migd(&lab, "start", &[job]);
+        expect(&lab.fixture, "A", &words("start", &[job]), 0);
         wait_until("the job's start", || find().pid.is_some());
-        migd(&lab, "move", &[job, if find().node == "C" { "A" } else { "C" }]);
-        migd(&lab, "stop", &[job]);
-        migd(&lab, "start --on B", &[job]);
-        assert_eq!((migd(&lab, "exec", &[job, "cat", "/mnt/data"]).trim(), find().address), (job, address));
+        expect(&lab.fixture, "A", &words("move", &[job, if find().node == "C" { "A" } else { "C" }]), 0);
+        expect(&lab.fixture, "A", &words("stop", &[job]), 0);
+        expect(&lab.fixture, "A", &words("start --on B", &[job]), 0);
+        assert_eq!(
+            (expect(&lab.fixture, "A", &words("exec", &[job, "cat", "/mnt/data"]), 0).trim(), find().address),
+            (job, address)
+        );
         counter.steps(10);
     }
-    migd(&lab, "addr check", &[]);
+    migd(&lab.fixture, "addr check", 0);
 }

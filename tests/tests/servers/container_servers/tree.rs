@@ -8,7 +8,7 @@ use super::site::{Site, source};
 const JOB: &str = "tree";
 
 /// Prints a line for each attribute of each file, except the files that a container engine provides. A hard link is
-/// listed with the first name of its inode.
+/// listed with the first name of its inode, whose number gets a prefix because awk would round it to 53 bits.
 const LIST: &str = r#"
     cd /
     each() {
@@ -19,7 +19,7 @@ const LIST: &str = r#"
     each ! -type d -printf '%p: type %y, mode %m, owner %U:%G, %s bytes, %n links, target %l\n'
     each -type f -printf '%p: modified %Ts\n'
     each -type f -exec md5sum {} +
-    each -type f -links +1 -printf '%i %p\n' | sort | awk '$1 != inode { inode = $1; first = $2 } { print $2 ": is " first }'
+    each -type f -links +1 -printf 'i%i %p\n' | sort | awk '$1 != inode { inode = $1; first = $2 } { print $2 ": is " first }'
     each -exec getfattr --no-dereference --dump --match - --encoding hex {} + |
         awk '/^# file: / { file = $3 } /=/ { print file ": " $0 }'
 "#;

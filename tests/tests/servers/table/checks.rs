@@ -5,8 +5,8 @@ use std::process::Stdio;
 use anyhow::{Result, ensure};
 use api::Exit;
 use tests::Fixture;
+use tests::cli::expect;
 use tests::fixture::Process;
-use tests::python::expect;
 use tests::wait::wait_until;
 
 use super::clients::{Postgres, Redis, connect};

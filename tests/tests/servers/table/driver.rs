@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use lab::Disks;
+use tests::cli::expect;
 use tests::fixture::binary;
 use tests::load::{self, Shared};
-use tests::python::expect;
 use tests::{Fixture, Load, Setup};
 
 use super::clients::{Client, Open, connect};
