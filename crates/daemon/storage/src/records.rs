@@ -42,9 +42,13 @@ pub(crate) async fn refuse_if_used(store: &Store, volume: &VolumeRecord) -> Resu
         true => ("in a checkpoint file".to_owned(), "rm"),
         false => (format!("on node {}", job.owner.node), "kill"),
     };
-    let message = format!("volume {} is in use by job {} {place}", volume.name(), job.name);
-    Err(ApiError::new(ErrorKind::Conflict, message)
-        .hint(format!("only one job can use a volume at a time; to stop that job: migd {end} {}", job.name)))
+    Err(in_use(volume, &format!("{} {place}", job.name), &format!("migd {end} {}", job.name)))
+}
+
+/// The refusal of a volume that `job` uses until `command` stops it.
+pub(crate) fn in_use(volume: &VolumeRecord, job: &str, command: &str) -> ApiError {
+    ApiError::new(ErrorKind::Conflict, format!("volume {} is in use by job {job}", volume.name()))
+        .hint(format!("only one job can use a volume at a time; to stop that job: {command}"))
 }
 
 /// The volume with this ID.

@@ -80,9 +80,7 @@ impl Start<'_> {
         let absence = match current {
             Ok(volume) => {
                 registration::confirm(node, &volume, Some(self.id)).await?;
-                if own_copy::running_user(node, &volume).is_some_and(|user| user.id() != self.id.as_str()) {
-                    own_copy::refuse_if_mounted(node, &volume)?;
-                }
+                self.refuse_if_taken_here(&volume)?;
                 return Ok(Some(Choice::Existing(stored, volume)));
             }
             Err(absence) => absence,
@@ -186,5 +184,13 @@ impl Start<'_> {
             true => Ok(()),
             false => records::refuse_if_used(&self.node.store, &stored.record).await,
         }
+    }
+
+    /// The record doesn't name a job of this node that is still starting, or that was declared lost.
+    fn refuse_if_taken_here(&self, volume: &VolumeRecord) -> Result<(), ApiError> {
+        let user = own_copy::running_user(self.node, volume).filter(|user| user.id() != self.id.as_str());
+        let Some(user) = user else { return Ok(()) };
+        let job = format!("{} on node {}", user.label(), self.node.name);
+        Err(records::in_use(volume, &job, &format!("migd stop {:.12}", user.id())))
     }
 }
