@@ -131,8 +131,10 @@ def mapped():
 words = list(memoryview(open('/proc/self/auxv', 'rb').read()).cast('Q'))
 known = dict(zip(words[::2], words[1::2]))[33]
 for line in sys.stdin:
-    before = list(counts)
-    time.sleep(0.05)
+    before, deadline = list(counts), time.monotonic() + 10
+    # The interpreter's lock isn't fair, so a thread may wait long for its turn.
+    while any(now == old for now, old in zip(counts, before)) and time.monotonic() < deadline:
+        time.sleep(0.01)
     # A child, and another program, have them as well.
     child = os.fork()
     if child == 0:
