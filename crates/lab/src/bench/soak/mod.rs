@@ -35,6 +35,8 @@ const ENGINES: [TcpEngine; 2] = [TcpEngine::User, TcpEngine::Kernel];
 const CYCLE: usize = NODES.len() * ENGINES.len();
 /// Migrations before the first census, so that caches and pools have filled.
 const WARM_UP: usize = 5 * CYCLE;
+/// The wait before each census. A daemon's periodic tasks open descriptors for a job up to a second after it arrives.
+const SETTLING_TIME: Duration = Duration::from_secs(2);
 /// How long the nodes may take to release idle threads and connections.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Migrations between two lines of progress.
@@ -175,7 +177,6 @@ impl Tour<'_> {
             if !counts.iter().any(Count::leaks) || began.elapsed() > RELEASE_TIMEOUT {
                 return Ok(counts);
             }
-            self.testbed.sleep(Duration::from_millis(200))?;
         }
     }
 
@@ -194,6 +195,7 @@ impl Tour<'_> {
 
     fn census(&self) -> anyhow::Result<Census> {
         NODES[1..].iter().try_for_each(|node| self.testbed.wait_until_vacated(node))?;
+        self.testbed.sleep(SETTLING_TIME)?;
         Census::take(self.testbed)
     }
 }
