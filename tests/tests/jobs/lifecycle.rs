@@ -46,6 +46,27 @@ fn next_run(fixture: &Fixture, before: &JobEntry) -> JobEntry {
 }
 
 #[test]
+fn a_name_selects_a_stopped_job_although_it_is_a_prefix_of_a_running_jobs_id() {
+    let fixture = Fixture::new();
+    migd(&fixture, "run -d --name bystander -- sleep 1000", 0);
+    let bystander = job(&fixture, "bystander");
+    let name = &bystander.id[..2];
+    migd(&fixture, &format!("run -d --node B --name {name} -- sleep 1000"), 0);
+
+    migd(&fixture, &format!("stop {name}"), 0);
+    migd(&fixture, &format!("start {name}"), 0);
+    assert_eq!(job(&fixture, name).state, JobState::Running);
+    migd(&fixture, &format!("stop {name}"), 0);
+    migd(&fixture, &format!("rm -f {name}"), 0);
+    let left = Vec::from_iter(jobs(&fixture).into_iter().map(|job| (job.base.id, job.base.state)));
+    assert_eq!(left, [(bystander.id.clone(), JobState::Running)]);
+
+    // Without a job of that name, the prefix counts.
+    migd(&fixture, &format!("stop {name}"), 0);
+    assert_eq!(job(&fixture, "bystander").state, JobState::Exited);
+}
+
+#[test]
 fn a_stopped_job_starts_with_all_that_it_had() {
     let fixture = Fixture::new();
     let options = ["-v", "data:/srv/data", "-p", "8000:7200", "-e", "KEY=value", "-u", "nobody"];

@@ -124,8 +124,8 @@ pub async fn find_part(node: &Arc<Node>, selector: &str) -> Result<(Located, Str
     Ok((found, part))
 }
 
-/// Finds a job by name, ID or ID prefix. Running jobs take precedence over exited ones, and names over IDs. Among
-/// exited jobs with the same name, the latest wins.
+/// Finds a job by name, ID or ID prefix. Any job's name takes precedence over a prefix; otherwise, running jobs take
+/// precedence over exited ones. Among exited jobs with the same name, the latest wins.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`], [`ErrorKind::Ambiguous`]; [`ErrorKind::Unavailable`] if the job may exist.
@@ -145,13 +145,18 @@ pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError>
             running.push(Located::of_local(&job));
         }
     }
-    if let Some(found) = pick(&running, selector)? {
+    if let Some(found) = pick_exact(&running, selector) {
         return Ok(found);
     }
-    match failure {
+    let idle = match failure {
         // The logs of exited jobs stay readable. Their drivers change nothing without the store.
-        Some(failure) => pick(&exited(selectable(query_all_nodes(node).await.0, selector)), selector)?.ok_or(failure),
+        Some(failure) => pick(&exited(selectable(query_all_nodes(node).await.0, selector)), selector)
+            .and_then(|found| found.ok_or(failure)),
         None => find_idle(node, selector).await,
+    };
+    match idle {
+        Ok(found) if found.name == selector => Ok(found),
+        idle => pick(&running, selector)?.map_or(idle, Ok),
     }
 }
 
@@ -233,11 +238,14 @@ fn from_record(record: &JobRecord) -> Located {
     Located { id: record.id.to_string(), name: record.name.clone(), node: record.owner.node.clone(), ended: false }
 }
 
+/// The first job with this name, or else with this full ID.
+fn pick_exact(jobs: &[Located], selector: &str) -> Option<Located> {
+    jobs.iter().find(|job| job.name == selector).or_else(|| jobs.iter().find(|job| job.id == selector)).cloned()
+}
+
 fn pick(jobs: &[Located], selector: &str) -> Result<Option<Located>, ApiError> {
-    if let Some(found) =
-        jobs.iter().find(|job| job.name == selector).or_else(|| jobs.iter().find(|job| job.id == selector))
-    {
-        return Ok(Some(found.clone()));
+    if let Some(found) = pick_exact(jobs, selector) {
+        return Ok(Some(found));
     }
     if selector.len() < PREFIX_MIN {
         return Ok(None);
