@@ -233,6 +233,8 @@ impl Lab {
         self.start_etcd()?;
         for index in 0..self.layout.nodes.len() {
             self.start_daemon_of(index)?;
+            // A join costs a TLS handshake with every member. Many at once would leave the store's daemon no CPU time.
+            nodes::wait_until_joined(self, &self.layout.nodes[index].name)?;
         }
         nodes::wait_until_all_known(self)?;
         if self.disks.is_some() {

@@ -15,7 +15,7 @@ use super::boot::Booted;
 use super::layout::{Layout, Member};
 use super::resources::Allotment;
 use super::{Lab, call, cgroups, network, processes};
-use api::{NodeList, request};
+use api::request;
 use host::lab_paths::LabNames;
 
 /// The environment variable with which tests set the default TCP engine of all nodes.
@@ -152,6 +152,11 @@ pub(super) fn wait_until_ready(daemon: &mut Daemon, names: &LabNames) -> anyhow:
     }
 }
 
+/// Waits until a daemon lists its own node, which it does once it has joined.
+pub(super) fn wait_until_joined(lab: &Lab, node: &str) -> anyhow::Result<()> {
+    wait_until_it_sees(lab, node, &[node])
+}
+
 /// Waits until every daemon lists every node as alive.
 pub(super) fn wait_until_all_known(lab: &Lab) -> anyhow::Result<()> {
     let all: Vec<_> = lab.layout.nodes.iter().map(|node| node.name.as_str()).collect();
@@ -172,14 +177,16 @@ fn wait_until_it_sees(lab: &Lab, node: &str, others: &[&str]) -> anyhow::Result<
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     loop {
         let list = call(&lab.control(node), &request::Nodes::new());
-        let known = |list: &NodeList| {
-            others.iter().all(|other| list.nodes.iter().any(|seen| seen.name == *other && seen.alive))
-        };
-        if list.as_ref().is_ok_and(known) {
+        let is_up = |name: &str| list.iter().flat_map(|list| &list.nodes).any(|seen| seen.name == name && seen.alive);
+        let missing: Vec<_> = others.iter().copied().filter(|name| !is_up(name)).collect();
+        if missing.is_empty() {
             return Ok(());
         }
         if Instant::now() > deadline {
-            bail!("node {node} did not see all other nodes as up within {} s: {list:?}", STARTUP_TIMEOUT.as_secs());
+            let reasons = list.map_or_else(|error| vec![format!("{error:#}")], |list| list.warnings);
+            let (missing, seconds) = (missing.join(", "), STARTUP_TIMEOUT.as_secs());
+            let failure = format!("node {node} did not list {missing} as up within {seconds} s");
+            bail!([vec![failure], reasons].concat().join("; "));
         }
         std::thread::sleep(POLL);
     }
