@@ -7,15 +7,15 @@ mod shared_memory;
 mod support;
 
 use std::fs;
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use checkpoint::memory::{
-    Budget, Layout, MemoryChunk, MemorySink, Next, ObjectKind, Policy, StopProcess, Stubs, TrackedProcess, Tracker,
-    obstacles,
+    Budget, Layout, MemoryChunk, MemorySink, Next, ObjectKind, Policy, Reason, StopProcess, Stubs, TrackedProcess,
+    Tracker, obstacles,
 };
 use support::{Group, Scratch, Target, difference, inject, new_tracker};
 use sys::memory::uffd;
@@ -223,7 +223,7 @@ fn rate(bytes: u64, time: Duration) -> f64 {
 fn bench_tracking_and_copying() {
     let scratch = Scratch::new();
     for megabytes in ["1024"] {
-        let mut hoard = Source::start(&scratch, "hoard", &[megabytes, "64", "100000"]);
+        let mut hoard = Source::start(&scratch, "hoard", &[megabytes, "0"]);
         let mut tracker = new_tracker();
         let started = Instant::now();
         let stats = hoard.round(&mut tracker, &mut NullSink);
@@ -273,21 +273,35 @@ fn largest_area(target: &Target) -> (u64, u64, u32) {
     areas.max_by_key(|area| area.1 - area.0).unwrap()
 }
 
+/// A sink that discards everything, and makes the program `hoard` write a burst after each chunk.
+struct Bursts(UnixStream);
+
+impl MemorySink for Bursts {
+    fn layout(&mut self, _: Layout) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn pages(&mut self, _: MemoryChunk<'_>) -> io::Result<()> {
+        self.0.write_all(&[1])?;
+        self.0.read_exact(&mut [0])
+    }
+}
+
 #[test]
 fn a_bursty_writer_is_frozen_between_bursts() {
     let scratch = Scratch::new();
-    let mut hoard = Source::start(&scratch, "hoard", &["128", "32", "150"]);
+    let mut hoard = Source::start(&scratch, "hoard", &["16", "8"]);
+    let mut bursts = Bursts(hoard.mailbox.try_clone().unwrap());
     let mut tracker = new_tracker();
     let mut policy = Policy::new(Budget::default());
-    let started = Instant::now();
-    let left = loop {
-        let stats = hoard.round(&mut tracker, &mut NullSink);
-        if let Next::Freeze(reason) = policy.after_round(stats, started.elapsed()) {
-            break (stats.dirty_left, reason);
-        }
-    };
-    // Most of the time, this program has 32 MiB dirty.
-    assert!(left.0 <= 8 << 20, "{left:?} after {:?}", started.elapsed());
+    for _ in 0..3 {
+        let stats = hoard.round(&mut tracker, &mut bursts);
+        assert!(stats.dirty_left >= 8 << 20, "{stats:?}");
+        assert_eq!(policy.after_round(stats, Duration::ZERO), Next::Round);
+    }
+    let stats = hoard.round(&mut tracker, &mut NullSink);
+    assert!(stats.bytes >= 8 << 20, "{stats:?}");
+    assert_eq!(policy.after_round(stats, Duration::ZERO), Next::Freeze(Reason::LittleLeft), "{stats:?}");
 }
 
 /// Compares every process of a stopped program with its stub.
