@@ -122,8 +122,14 @@ impl States {
         }
         commands.retain(|name, _| is_among(name) && is_wanted(name));
         let step = std::env::var("STATES_STEP").map_or(step, |step| step.parse().expect("a number"));
-        States { commands: commands.into_iter().step_by(step).collect() }
+        States { commands: commands.into_iter().step_by(step).filter(|(name, _)| is_possible(name)).collect() }
     }
+}
+
+/// Whether a program can get into this state on this kernel.
+fn is_possible(state: &str) -> bool {
+    state != "deleted.secret_memory"
+        || std::fs::read("/sys/module/secretmem/parameters/enable").is_ok_and(|value| value == b"Y\n")
 }
 
 fn output(command: &mut Command) -> String {
