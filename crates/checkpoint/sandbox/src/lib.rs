@@ -6,6 +6,8 @@
 //! | --- | --- |
 //! | [`sandbox`] | the owner's handle: creates the namespaces, and starts and pauses programs |
 //! | [`init`], `failure` | PID 1 of a job, and its errors |
+//! | `framing`, `attachments` | the transport of messages and fds to init |
+//! | [`inbox`] | passes the owner's fds to the processes that a restore creates |
 //! | [`freeze`] | stops all threads with ptrace, and hides that from them |
 //! | [`view`], [`threads`] | the processes of a sandbox, and the state that outlasts a stop |
 //! | [`container`] | a root file system from an image's layers, and a PID namespace for the job's own PID 1 |
@@ -26,12 +28,15 @@
 
 #![allow(missing_docs, reason = "items are public only for the other layers of `checkpoint`")]
 
+mod attachments;
 mod compat;
 pub mod container;
 pub mod enter;
 mod failure;
 pub mod files;
+mod framing;
 pub mod freeze;
+pub mod inbox;
 pub mod init;
 pub mod mountinfo;
 pub mod mounts;

@@ -88,13 +88,13 @@ pub(crate) fn are_possible(namespaces: &Namespaces, process: u32) -> bool {
     namespaces.member(process).is_none_or(|member| (member.mounts, member.users, member.children) == (0, 0, None))
 }
 
-/// Creates the threads of a stub that is still single-threaded. `owner` is any open fd in the stub.
-pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, owner: RawFd) -> Result<()> {
+/// Creates the threads of a stub that is still single-threaded. `open` is any open fd in the stub.
+pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, open: RawFd) -> Result<()> {
     let preview: ThreadsPreview = codec::from_slice(preview).map_err(|error| Error::Image(error.to_string()))?;
     if !stub.threads.is_empty() {
         return Ok(());
     }
-    if let Err(error) = grow_fd_table(stub, preview.descriptors, owner) {
+    if let Err(error) = grow_fd_table(stub, preview.descriptors, open) {
         tracing::debug!(process = stub.process, %error, "failed to preallocate the fd table");
     }
     let mut barriers = SyscallBatch::new();
@@ -126,13 +126,13 @@ pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, owner: 
 }
 
 /// Grows a stub's fd table to this capacity. In a multithreaded process, growing it would wait for an RCU grace period.
-fn grow_fd_table(stub: &mut Stub, descriptors: RawFd, owner: RawFd) -> Result<()> {
+fn grow_fd_table(stub: &mut Stub, descriptors: RawFd, open: RawFd) -> Result<()> {
     let failed = |error| Error::process(stub.process, "raising RLIMIT_NOFILE", error);
     let (_, hard_limit) = sys::process::limit(stub.pid, libc::RLIMIT_NOFILE).map_err(failed)?;
     sys::process::set_limit(stub.pid, libc::RLIMIT_NOFILE, hard_limit, hard_limit).map_err(failed)?;
     let mut batch = SyscallBatch::new();
     let last = descriptors.clamp(1, DESCRIPTORS_MAX) - 1;
-    let arguments = [owner.into(), libc::F_DUPFD_CLOEXEC.into(), last.into()];
+    let arguments = [open.into(), libc::F_DUPFD_CLOEXEC.into(), last.into()];
     let duplicate = batch.require(libc::SYS_fcntl, &arguments);
     batch.require(libc::SYS_close, &[duplicate.into()]);
     stub.run(&batch, "growing the fd table").map(drop)

@@ -278,13 +278,14 @@ impl Target {
         if !self.stubs.contains(process) {
             return Ok(());
         }
+        let inbox = self.stubs.inside.inbox.clone();
         let are_possible = early_threads::are_possible(&self.filler.current_layout().namespaces, process);
         if let Some(threads) = preview.threads.as_ref().filter(|_| are_possible) {
-            let (pids, owner) = (Arc::clone(&self.stubs.inside.pids), self.stubs.inside.owner);
-            early_threads::make(self.stubs.get(process)?, threads, &pids, owner)?;
+            let pids = Arc::clone(&self.stubs.inside.pids);
+            early_threads::make(self.stubs.get(process)?, threads, &pids, inbox.number)?;
         }
-        let us = (self.stubs.get(process)?.pid, self.stubs.inside.owner);
-        checkpoint_descriptors::place_early(&mut self.early, preview, descriptors, us, &mut self.stubs)
+        let stub = (self.stubs.get(process)?.pid, &inbox);
+        checkpoint_descriptors::place_early(&mut self.early, preview, descriptors, stub, &mut self.stubs)
             .map_err(|error| Error::process(process, "installing file descriptors", error))
     }
 

@@ -274,6 +274,6 @@ impl Target {
         let place = batch.data(text.as_bytes());
         batch.syscall(libc::SYS_write, &[file.into(), place.into(), text.len().into()]);
         batch.syscall(libc::SYS_close, &[file.into()]);
-        self.stubs.run_on_init(&batch)
+        self.stubs.run_on_init(&batch).map(drop)
     }
 }

@@ -70,7 +70,8 @@ fn migrate(between: Between) -> Outcome {
         let stub = target.host_pid(process).ok_or("a process has no stub")?;
         let links = std::fs::read_dir(format!("/proc/{stub}/fd"))?.flatten().flat_map(|fd| fd.path().read_link());
         let sockets = links.filter(|link| link.to_string_lossy().starts_with("socket:")).count();
-        ensure!(sockets == 2, "the stub of process {process} has {sockets} sockets");
+        // The third is the inbox.
+        ensure!(sockets == 3, "the stub of process {process} has {sockets} sockets");
     }
     match between {
         Between::Nothing => {}

@@ -7,6 +7,7 @@ mod early_pairs;
 mod exits;
 mod files;
 mod forks;
+mod inbox;
 mod inventory;
 mod limits;
 mod mounts;
@@ -53,6 +54,7 @@ fn main() -> ExitCode {
         servers::trials(),
         shared::trials(),
         early_pairs::trials(),
+        inbox::trials(),
         exits::trials(),
         files::trials(),
         inventory::trials(),

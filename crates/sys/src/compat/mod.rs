@@ -312,6 +312,25 @@ pub(crate) mod in_process {
     pub const MYSELF: crate::Pid = crate::process::CALLER;
     #[deprecated(note = "renamed to `sys::process::close_all_on_exec`")]
     pub use crate::process::close_all_on_exec as bequeath_nothing;
+
+    /// Clears a descriptor's close-on-exec flag.
+    #[deprecated(note = "use `sys::fd::set_close_on_exec`")]
+    pub fn keep_on_exec(fd: std::os::fd::BorrowedFd<'_>) -> std::io::Result<()> {
+        crate::fd::set_close_on_exec(fd, false)
+    }
+
+    /// Takes ownership of a descriptor that was inherited across exec. It is moved to a new number, and `number` is closed.
+    #[deprecated(note = "unused; send the descriptor over a socket")]
+    pub fn take_inherited(number: std::os::fd::RawFd) -> std::io::Result<std::os::fd::OwnedFd> {
+        if number <= libc::STDERR_FILENO {
+            return Err(std::io::Error::from_raw_os_error(libc::EBADF));
+        }
+        // SAFETY: F_DUPFD_CLOEXEC takes an integer; a number that isn't open is an error.
+        let duplicate = crate::errno::owned(unsafe { libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 3) })?;
+        // SAFETY: no object in this program owns the fd, because it was inherited across exec.
+        crate::errno::check(unsafe { libc::close(number) })?;
+        Ok(duplicate)
+    }
 }
 
 pub(crate) mod in_ptrace {

@@ -327,24 +327,6 @@ pub fn raise_descriptor_limit() -> io::Result<u64> {
     Ok(hard)
 }
 
-/// Clears a descriptor's close-on-exec flag.
-pub fn keep_on_exec(fd: BorrowedFd<'_>) -> io::Result<()> {
-    // SAFETY: F_SETFD takes an integer.
-    check(unsafe { libc::fcntl(fd.as_raw_fd(), libc::F_SETFD, 0) }).map(drop)
-}
-
-/// Takes ownership of a descriptor that was inherited across exec. It is moved to a new number, and `number` is closed.
-pub fn take_inherited(number: RawFd) -> io::Result<OwnedFd> {
-    if number <= libc::STDERR_FILENO {
-        return Err(io::Error::from_raw_os_error(libc::EBADF));
-    }
-    // SAFETY: F_DUPFD_CLOEXEC takes an integer; a number that isn't open is an error.
-    let duplicate = owned(unsafe { libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 3) })?;
-    // SAFETY: no object in this program owns the fd, because it was inherited across exec.
-    check(unsafe { libc::close(number) })?;
-    Ok(duplicate)
-}
-
 /// A PID namespace, for translating PIDs and TIDs.
 #[derive(Debug)]
 pub struct PidNamespace {

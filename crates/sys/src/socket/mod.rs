@@ -233,6 +233,19 @@ pub fn send_with_descriptors(fd: BorrowedFd<'_>, data: &[u8], descriptors: &[Raw
     send_message(fd, data, &[], &control.0[..length], 0)
 }
 
+/// Receives data with its descriptors, which are close-on-exec. The kernel drops those that exceed `RLIMIT_NOFILE`.
+#[doc(hidden)]
+pub fn receive_with_descriptors(fd: BorrowedFd<'_>, data: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
+    let mut control = Control([0; 2048]);
+    loop {
+        match receive_message(fd, data, &mut [], &mut control.0, libc::MSG_CMSG_CLOEXEC) {
+            Ok((length, _, control_length, _)) => return Ok((length, descriptors_in(&control.0[..control_length]))),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
 /// Writes one control message of SOL_SOCKET that carries ints; returns its length in bytes.
 fn control_message(control: &mut [u8; 2048], kind: i32, values: &[i32]) -> usize {
     if values.is_empty() {

@@ -3,8 +3,9 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
+use checkpoint_sandbox::inbox::Receipt;
 use rustc_hash::FxHashSet;
-use sys::inject::{Address, Results, SyscallBatch};
+use sys::inject::SyscallBatch;
 use sys::{libc, socket};
 
 use crate::job::SyscallInjector;
@@ -38,13 +39,6 @@ pub fn hand_over(
     batch.require(libc::SYS_close, &[number.into()]);
     injector.run(process, &batch)?;
     handed
-}
-
-/// A sent message that a syscall batch is to receive.
-pub(super) struct Message {
-    at: Address,
-    control: Address,
-    count: usize,
 }
 
 impl Channel {
@@ -96,49 +90,20 @@ impl Channel {
         descriptors: &[RawFd],
         close_on_exec: bool,
         batch: &mut SyscallBatch,
-    ) -> io::Result<Message> {
+    ) -> io::Result<Receipt> {
         socket::send_with_descriptors(self.own.as_fd(), b"d", descriptors)?;
-        let room = socket::rights_message_bytes(descriptors.len());
-        let control = batch.reserve(room);
-        let byte = batch.reserve(1);
-        // struct iovec.
-        let part = batch.data(&[0u64.to_ne_bytes(), 1u64.to_ne_bytes()].concat());
-        batch.link(part, byte);
-        // struct msghdr: name, its length, iov, iovlen, control, controllen, flags.
-        let words = [0u64, 0, 0, 1, 0, room as u64, 0];
-        let header = batch.data(&words.map(u64::to_ne_bytes).concat());
-        batch.link(header.plus(16), part);
-        batch.link(header.plus(32), control);
-        let flags = libc::MSG_DONTWAIT | if close_on_exec { libc::MSG_CMSG_CLOEXEC } else { 0 };
-        batch.require(libc::SYS_recvmsg, &[self.number.into(), header.into(), flags.into()]);
-        Ok(Message { at: header, control, count: descriptors.len() })
+        Ok(Receipt::new(batch, self.number, descriptors.len(), if close_on_exec { libc::MSG_CMSG_CLOEXEC } else { 0 }))
     }
 
     /// Passes one fd to the stub. Returns its fd number there.
     pub(super) fn import(&self, descriptor: &OwnedFd, injector: &mut dyn SyscallInjector) -> io::Result<RawFd> {
         let mut batch = SyscallBatch::new();
-        let message = self.send(&[descriptor.as_raw_fd()], true, &mut batch)?;
-        let results = injector.run(self.process, &batch)?;
-        message.numbers(&results)?.first().copied().ok_or_else(|| io::Error::other("no descriptor was received"))
+        let receipt = self.send(&[descriptor.as_raw_fd()], true, &mut batch)?;
+        receipt.number(&injector.run(self.process, &batch)?)
     }
 
     /// Appends the syscall that closes the stub's end.
     pub(super) fn close(&self, batch: &mut SyscallBatch) {
         batch.require(libc::SYS_close, &[self.number.into()]);
-    }
-}
-
-impl Message {
-    /// The fd numbers that the stub received.
-    pub(super) fn numbers(&self, results: &Results) -> io::Result<Vec<RawFd>> {
-        let flags = results.data(self.at.plus(48), 4);
-        let truncated = flags.first().is_none_or(|low| i32::from(*low) & libc::MSG_CTRUNC != 0);
-        let body = results.data(self.control.plus(16), self.count * 4);
-        if truncated || body.len() != self.count * 4 {
-            return Err(io::Error::other(
-                "a process didn't receive all of its descriptors; is its RLIMIT_NOFILE too low?",
-            ));
-        }
-        Ok(body.chunks_exact(4).map(|bytes| i32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]])).collect())
     }
 }

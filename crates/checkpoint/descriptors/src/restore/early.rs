@@ -7,9 +7,11 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::external::ExternalKey;
 use checkpoint_model::image::descriptors::{EpollWatch, Kind, OpenFile, Slot};
+use checkpoint_sandbox::inbox::Inbox;
 use rustc_hash::{FxHashMap, FxHashSet};
 use sys::fd::events::epoll_event_bytes;
 use sys::inject::SyscallBatch;
+use sys::socket::SCM_MAX_FD;
 use sys::{Pid, libc};
 
 use super::{Restorer, open_files};
@@ -42,12 +44,12 @@ pub fn create_pair(
 }
 
 /// Installs `descriptors` at the fds of the preview's slots, in order, and creates the preview's epoll instances. Fds
-/// that are unavailable are skipped. `owner` is the stub's pidfd for this process.
+/// that are unavailable are skipped.
 pub fn place(
     early: &mut Early,
     preview: &Preview,
     descriptors: &[OwnedFd],
-    (pid, owner): (Pid, RawFd),
+    (pid, inbox): (Pid, &Inbox),
     injector: &mut dyn SyscallInjector,
 ) -> io::Result<()> {
     let process = preview.process;
@@ -60,34 +62,30 @@ pub fn place(
     for number in early.take_pair(process, pid).into_iter().flat_map(|pair| [pair.sending, pair.receiving]) {
         batch.require(libc::SYS_close, &[number.into()]);
     }
-    let mut fetches = Vec::with_capacity(descriptors.len());
     let mut taken = early.taken(process);
-    taken.insert(owner);
-    let mut lowest_free = 0;
-    for (&(number, key), descriptor) in preview.slots.iter().zip(descriptors) {
-        if !(0..most).contains(&number) || taken.contains(&number) {
-            continue;
-        }
-        // pidfd_getfd(2) returns the lowest free fd, which may already be the right one.
-        let arguments = [owner.into(), descriptor.as_raw_fd().into(), 0.into()];
-        let fetched = batch.require(libc::SYS_pidfd_getfd, &arguments);
-        while taken.contains(&lowest_free) {
-            lowest_free += 1;
-        }
-        let is_next = lowest_free == number;
-        if !is_next {
-            batch.require(libc::SYS_dup3, &[fetched.into(), number.into(), libc::O_CLOEXEC.into()]);
-            batch.require(libc::SYS_close, &[fetched.into()]);
-        }
-        taken.insert(number);
-        fetches.push((fetched, is_next, number, key));
-    }
-    let results = injector.run(process, &batch)?;
-    for (fetched, is_next, number, key) in fetches {
-        if !is_next || RawFd::try_from(results.get(fetched)?) == Ok(number) {
-            early.slots.insert((process, number), key);
+    taken.insert(inbox.number);
+    let slots = preview.slots.iter().zip(descriptors);
+    let mut wanted =
+        Vec::from_iter(slots.filter(|((number, _), _)| (0..most).contains(number) && taken.insert(*number)));
+    wanted.sort_by_key(|((number, _), _)| *number);
+    let mut placed = Vec::with_capacity(wanted.len());
+    for group in wanted.chunks(SCM_MAX_FD) {
+        let offer = inbox.offer(&Vec::from_iter(group.iter().map(|(_, descriptor)| descriptor.as_raw_fd())))?;
+        let receipt = offer.accept(&mut batch);
+        let received = receipt.numbers(&injector.run(process, &std::mem::take(&mut batch))?)?;
+        // They arrive at the lowest free fds. Starting with the last, each moves up to an fd that the others have left.
+        for (&(&(number, key), _), received) in group.iter().zip(received).rev() {
+            if received < number {
+                batch.require(libc::SYS_dup3, &[received.into(), number.into(), libc::O_CLOEXEC.into()]);
+            }
+            if received != number {
+                batch.require(libc::SYS_close, &[received.into()]);
+            }
+            placed.extend((received <= number).then_some(((process, number), key)));
         }
     }
+    injector.run(process, &batch)?;
+    early.slots.extend(placed);
     for epoll in &preview.epolls {
         let is_free = (0..most).contains(&epoll.number) && !taken.contains(&epoll.number);
         let known = early.epolls.contains_key(&(process, epoll.number));

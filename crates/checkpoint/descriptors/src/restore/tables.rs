@@ -6,12 +6,13 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::external::ExternalKey;
 use checkpoint_model::image::descriptors::Kind;
+use checkpoint_sandbox::inbox::Receipt;
 use rustc_hash::FxHashMap;
 use sys::inject::{Results, SyscallBatch};
 use sys::socket::SCM_MAX_FD;
 use sys::{fd, libc};
 
-use super::channel::{Channel, Message};
+use super::channel::Channel;
 use super::{Externals, Restorer, early, open_files};
 use crate::job::SyscallInjector;
 use crate::stub_pair::{PendingPair, StubPair};
@@ -25,7 +26,7 @@ fn failed(process: u32, error: io::Error) -> Error {
 }
 
 /// Sent messages, each with the fd numbers that the stub must receive.
-type Messages = Vec<(Message, Vec<RawFd>)>;
+type Messages = Vec<(Receipt, Vec<RawFd>)>;
 
 /// The fds being sent to one table.
 struct Filling<'a> {

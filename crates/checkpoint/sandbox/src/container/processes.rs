@@ -3,16 +3,17 @@
 use std::cell::RefCell;
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use sys::namespaces::{self, Namespaces};
 use sys::process::clone::{Launch, LaunchOptions};
-use sys::process::{pidfd_getfd, pidfd_open};
+use sys::process::pidfd_open;
 use sys::{Pid, libc};
 
 use super::{hub, system};
+use crate::attachments::Attachments;
 
 /// The namespaces and the cgroup of a new process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -54,11 +55,11 @@ impl Placement {
     /// Calls `start`, which must create one process from its arguments. The caller must be single-threaded.
     pub fn apply(
         self,
-        owner: BorrowedFd<'_>,
+        attachments: &mut Attachments,
         (mut launch, mut options): (Launch, LaunchOptions),
         start: impl FnOnce(Launch, LaunchOptions) -> io::Result<Pid>,
     ) -> io::Result<Pid> {
-        let cgroup = self.cgroup.iter().map(|fd| pidfd_getfd(owner, *fd).map(File::from)).collect::<io::Result<_>>()?;
+        let cgroup = self.cgroup.iter().map(|fd| attachments.take(*fd).map(File::from)).collect::<io::Result<_>>()?;
         let join = |process: &OwnedFd| namespaces::enter_namespaces(process.as_fd(), libc::CLONE_NEWPID);
         let main = match self.role {
             Role::Job => return start(launch, options),

@@ -139,9 +139,9 @@ impl ContainerRoot {
         mounts::make("tmpfs", b"hub", b"mode=755").map(ContainerRoot)
     }
 
-    /// Takes a root from the process that has it open under this number.
-    pub(crate) fn fetch(owner: BorrowedFd<'_>, number: i32) -> io::Result<ContainerRoot> {
-        sys::process::pidfd_getfd(owner, number).map(ContainerRoot)
+    /// A root whose fd another process has sent.
+    pub(crate) fn received(mount: OwnedFd) -> ContainerRoot {
+        ContainerRoot(mount)
     }
 
     #[doc(hidden)]

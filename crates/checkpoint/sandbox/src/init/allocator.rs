@@ -14,7 +14,7 @@ use std::sync::{Mutex, PoisonError};
 
 use sys::{Pid, process};
 
-use super::protocol::{receive, send};
+use crate::framing::{receive, send};
 
 /// The argument after `init` that starts the process.
 pub(super) const COMMAND: &str = "allocator";

@@ -9,13 +9,13 @@
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Seek, Write};
-use std::os::fd::BorrowedFd;
 
 use sys::proc::Proc;
 use sys::process::{self, WaitStatus};
 use sys::{Pid, libc};
 
 use super::protocol::Watch;
+use crate::attachments::Attachments;
 
 /// The marker: "migd" in ASCII.
 pub(super) const FILE_LOCKS_MAX: u64 = 0x6d69_6764;
@@ -47,9 +47,9 @@ impl Auxiliaries {
     }
 
     /// Records a restored child of init. If it doesn't exist, the owner reads end of file instead of a status.
-    pub fn adopt(&mut self, owner: BorrowedFd<'_>, Watch { pid, status, is_container }: Watch) {
+    pub fn adopt(&mut self, Watch { pid, status, is_container }: Watch, attachments: &mut Attachments) {
         let pid = Pid::from_raw(pid);
-        if let Ok(status) = process::kill(pid, 0).and_then(|()| process::pidfd_getfd(owner, status)) {
+        if let Ok(status) = process::kill(pid, 0).and_then(|()| attachments.take(status)) {
             self.insert(pid, status.into(), is_container);
         }
     }

@@ -29,11 +29,13 @@ use sys::{Pid, process};
 
 use self::auxiliary::Auxiliaries;
 use self::generated_files::GeneratedFiles;
-use self::protocol::{Begin, Filters, Notice, Reply, Request, Setup, Spawn, receive, send};
+use self::protocol::{Begin, Filters, Notice, Reply, Request, Setup, Spawn};
+use crate::attachments::{self, Attachments};
 use crate::container::processes::Role;
 use crate::container::root::ContainerRoot;
 use crate::container::{hub, system};
 use crate::failure::{Failure, during};
+use crate::framing::{receive, send};
 use crate::mounts::{detached, tmpfs};
 use crate::name_server::BYPASSES;
 use crate::terminals;
@@ -96,7 +98,6 @@ impl Channels {
 /// The launcher: creates the namespaces and starts PID 1 in them.
 fn launch(channels: &Channels) -> Result<(), Failure> {
     let setup: Setup = receive(&channels.requests).map_err(during("reading the setup"))?;
-    let owner = process::pidfd_open(process::parent()).map_err(during("opening a pidfd for the owner"))?;
     let mut kinds = Namespaces::MOUNT | Namespaces::NETWORK | Namespaces::HOSTNAME | Namespaces::IPC | Namespaces::PID;
     if setup.clock_offsets.is_some() {
         kinds |= Namespaces::TIME;
@@ -106,30 +107,28 @@ fn launch(channels: &Channels) -> Result<(), Failure> {
         namespaces::set_clock_offsets(offsets.monotonic_ns, offsets.boottime_ns)
             .map_err(during("setting the clock offsets"))?;
     }
-    process::keep_on_exec(owner.as_fd()).map_err(during("passing the owner's pidfd to PID 1"))?;
-    let arguments = ["init".to_owned(), "init".to_owned(), owner.as_raw_fd().to_string()];
+    let arguments = ["init".to_owned(), "init".to_owned()];
     let pid = sys::process::clone::start_sibling("/proc/self/exe", &arguments).map_err(during("starting PID 1"))?;
     send(&channels.requests, &Reply::Started { pid: pid.as_raw() }).map_err(during("reporting PID 1"))
 }
 
-/// Stubs inherit the owner's pidfd, so the job's file with the same fd can't be installed before the pause. Programs
+/// Stubs inherit the [inbox](crate::inbox), so the job's file with the same fd can't be installed before the pause. Programs
 /// create their epoll instances early, at lower numbers.
-const OWNER_FD: i32 = 63;
+const INBOX_FD: i32 = 63;
 
 /// PID 1.
 fn run(channels: &Channels) -> Result<(), Failure> {
-    let begin: Begin = receive(&channels.requests).map_err(during("reading the settings"))?;
-    let owner = std::env::args()
-        .nth(2)
-        .and_then(|number| number.parse().ok())
-        .ok_or_else(|| Failure { what: "finding the owner".into(), source: io::ErrorKind::InvalidInput.into() })?;
-    let owner = process::take_inherited(owner).map_err(during("inheriting the owner's pidfd"))?;
-    let owner = sys::fd::duplicate_from(owner.as_fd(), OWNER_FD).unwrap_or(owner);
+    let (begin, mut attachments) =
+        attachments::receive::<Begin>(&channels.requests).map_err(during("reading the settings"))?;
+    let inbox = attachments.take(begin.inbox).map_err(during("receiving the inbox"))?;
+    let inbox = sys::fd::duplicate_from(inbox.as_fd(), INBOX_FD).unwrap_or(inbox);
 
     namespaces::make_mounts_slave().map_err(during("detaching mounts"))?;
     let mut job_mounts = detached::Detached::open(&begin.mounts, &begin.hidden, begin.name_server.is_some())?;
     match begin.root {
-        Some(number) => ContainerRoot::fetch(owner.as_fd(), number)
+        Some(number) => attachments
+            .take(number)
+            .map(ContainerRoot::received)
             .and_then(|root| system::enter(root, || job_mounts.confine(&begin.mounts)))
             .map_err(during("entering the container's root"))?,
         None => cover_node(&begin)?,
@@ -177,11 +176,11 @@ fn run(channels: &Channels) -> Result<(), Failure> {
         None => None,
     };
     let number = listener.as_ref().map(|listener| listener.as_fd().as_raw_fd());
-    send(&channels.requests, &Reply::Ready { listener: number, owner: owner.as_raw_fd(), mount_points })
+    send(&channels.requests, &Reply::Ready { listener: number, inbox: inbox.as_raw_fd(), mount_points })
         .map_err(during("reporting ready"))?;
     Init {
         channels,
-        owner,
+        _inbox: inbox,
         child_exits: child_exits.into(),
         listener,
         filters: Filters::default(),
@@ -212,8 +211,8 @@ const ALL_PROCESSES: Pid = Pid::from_raw(-1);
 
 struct Init<'a> {
     channels: &'a Channels,
-    /// A pidfd for the owner, from which the standard streams are fetched.
-    owner: OwnedFd,
+    /// Only injected syscalls use it.
+    _inbox: OwnedFd,
     child_exits: File,
     /// Kept until the owner's first request, by which time the owner has fetched it.
     listener: Option<Listener>,
@@ -246,8 +245,8 @@ impl Init<'_> {
 
     /// Handles one request. Returns false if the owner has closed the socket.
     fn handle_request(&mut self) -> Result<bool, Failure> {
-        let request: Request = match receive(&self.channels.requests) {
-            Ok(request) => request,
+        let (request, mut attachments) = match attachments::receive(&self.channels.requests) {
+            Ok(received) => received,
             Err(error) if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => {
                 return Ok(false);
             }
@@ -255,20 +254,20 @@ impl Init<'_> {
         };
         self.listener = None;
         let reply = match request {
-            Request::Spawn(spawn) => match self.start(spawn, false) {
+            Request::Spawn(spawn) => match self.start(spawn, false, &mut attachments) {
                 Ok(pid) => {
                     self.root = Some(Root::Runs(pid.as_raw()));
                     Reply::Spawned { pid: pid.as_raw() }
                 }
                 Err(source) => Reply::Failed { what: "starting the program".into(), errno: source.raw_os_error() },
             },
-            Request::SpawnAuxiliary(spawn, status) => match self.start_auxiliary(spawn, status) {
+            Request::SpawnAuxiliary(spawn, status) => match self.start_auxiliary(spawn, status, &mut attachments) {
                 Ok(pid) => Reply::Spawned { pid: pid.as_raw() },
                 Err(source) => Reply::Failed { what: "starting the program".into(), errno: source.raw_os_error() },
             },
             Request::Subreaper(socket) => {
                 let exited = || io::Error::from_raw_os_error(sys::libc::ESRCH);
-                match self.root.ok_or_else(exited).and_then(|_| subreaper::start(self.owner.as_fd(), socket)) {
+                match self.root.ok_or_else(exited).and_then(|_| attachments.take(socket)).and_then(subreaper::start) {
                     Ok(pid) => Reply::Spawned { pid: pid.as_raw() },
                     Err(source) => Reply::Failed { what: "forking".into(), errno: source.raw_os_error() },
                 }
@@ -281,7 +280,7 @@ impl Init<'_> {
             Request::Adopt(root, watches) => {
                 self.root = Some(root);
                 for watch in watches {
-                    self.auxiliaries.adopt(self.owner.as_fd(), watch);
+                    self.auxiliaries.adopt(watch, &mut attachments);
                 }
                 if let Root::Ended(status) = root {
                     self.notify(Notice::RootExited { status })?;
@@ -308,18 +307,20 @@ impl Init<'_> {
                 Err(source) => Reply::Failed { what: "killing the job".into(), errno: source.raw_os_error() },
             },
         };
+        // After the response, the owner expects end of file on a pipe that has no use.
+        drop(attachments);
         send(&self.channels.requests, &reply).map_err(during("sending a response"))?;
         Ok(true)
     }
 
     /// Fails with `ESRCH` if the job has exited.
-    fn start_auxiliary(&mut self, spawn: Spawn, status: i32) -> io::Result<Pid> {
+    fn start_auxiliary(&mut self, spawn: Spawn, status: i32, attachments: &mut Attachments) -> io::Result<Pid> {
         let is_container = matches!(spawn.placement.role, Role::Main { .. });
         if self.root.is_none() && !is_container {
             return Err(io::Error::from_raw_os_error(sys::libc::ESRCH));
         }
-        let status = process::pidfd_getfd(self.owner.as_fd(), status)?;
-        let pid = self.start(spawn, !is_container)?;
+        let status = attachments.take(status)?;
+        let pid = self.start(spawn, !is_container, attachments)?;
         // A job without a first container is like one whose first has exited.
         self.root = self.root.or(self.last_root).or(Some(Root::Ended(ExitStatus::Code(0))));
         self.auxiliaries.insert(pid, status.into(), is_container);
@@ -362,12 +363,12 @@ impl Init<'_> {
         }
     }
 
-    fn start(&mut self, spawn: Spawn, is_auxiliary: bool) -> io::Result<Pid> {
+    fn start(&mut self, spawn: Spawn, is_auxiliary: bool, attachments: &mut Attachments) -> io::Result<Pid> {
         let mut options = spawn.options(&mut self.filters);
         options.file_locks_max = is_auxiliary.then_some(auxiliary::FILE_LOCKS_MAX);
         let placement = spawn.placement.clone();
-        let (launch, identity) = spawn.fetch(self.owner.as_fd())?;
-        placement.apply(self.owner.as_fd(), (launch, options), |launch, options| launch.spawn(identity, options))
+        let (launch, identity) = spawn.into_launch(attachments)?;
+        placement.apply(attachments, (launch, options), |launch, options| launch.spawn(identity, options))
     }
 
     fn notify(&self, notice: Notice) -> Result<(), Failure> {

@@ -1,31 +1,24 @@
 //! The messages between a sandbox's owner and its init.
-//!
-//! A message is a length followed by an image of [`codec`], on a stream socket. Both ends run the same binary. Only
-//! read(2) and write(2) are used, because init's seccomp filter may pass socket calls to a supervisor that isn't
-//! running yet.
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, Read, Write};
+use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 
 use checkpoint_model::clocks::ClockOffsets;
 use checkpoint_model::exit_status::{ExitStatus, Root};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sys::process::clone::{Launch, LaunchOptions, ResourceLimits};
 use sys::process::identity::Identity;
 use sys::process::seccomp::Program;
 
+use crate::attachments::{Attachments, NamesDescriptors};
 use crate::container::processes::Placement;
 use crate::container::table::Entry;
 use crate::mounts::Mount;
 use crate::name_server::NameServer;
-
-/// The maximum message size. It exceeds the kernel's limit on a program's arguments and environment.
-const MAX_BYTES: usize = 16 << 20;
 
 /// The configuration for the launcher, which creates the namespaces.
 #[derive(Debug, Serialize, Deserialize)]
@@ -44,6 +37,14 @@ pub(crate) struct Begin {
     pub filter: Option<Program>,
     /// The owner's fd of a container's provisional root.
     pub root: Option<i32>,
+    /// The owner's fd of the receiving end of the [inbox](crate::inbox).
+    pub inbox: i32,
+}
+
+impl NamesDescriptors for Begin {
+    fn descriptors(&self) -> Vec<RawFd> {
+        self.root.into_iter().chain([self.inbox]).collect()
+    }
 }
 
 /// All later messages to PID 1.
@@ -67,6 +68,20 @@ pub(crate) enum Request {
     OpenHub,
     /// Enter a new cgroup namespace, and mount its root.
     MountCgroup,
+}
+
+impl NamesDescriptors for Request {
+    fn descriptors(&self) -> Vec<RawFd> {
+        match self {
+            Request::Spawn(spawn) => spawn.descriptors().collect(),
+            Request::SpawnAuxiliary(spawn, status) => spawn.descriptors().chain([*status]).collect(),
+            Request::Subreaper(socket) => vec![*socket],
+            Request::Adopt(_, watches) => watches.iter().map(|watch| watch.status).collect(),
+            Request::Auxiliaries | Request::Root | Request::Kill | Request::OpenHub | Request::MountCgroup => {
+                Vec::new()
+            }
+        }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -118,9 +133,13 @@ impl Spawn {
         options
     }
 
-    /// Fetches the standard streams through the owner's pidfd.
-    pub fn fetch(self, owner: BorrowedFd<'_>) -> io::Result<(Launch, Identity)> {
-        let [input, output, error] = self.stdio.map(|number| sys::process::pidfd_getfd(owner, number));
+    fn descriptors(&self) -> impl Iterator<Item = RawFd> {
+        self.stdio.iter().chain(&self.placement.cgroup).copied()
+    }
+
+    /// The program with its standard streams.
+    pub fn into_launch(self, attachments: &mut Attachments) -> io::Result<(Launch, Identity)> {
+        let [input, output, error] = self.stdio.map(|number| attachments.take(number));
         let text = |bytes: serde_bytes::ByteBuf| OsString::from_vec(bytes.into_vec());
         let launch = Launch {
             argv: self.argv.into_iter().map(text).collect(),
@@ -155,6 +174,15 @@ pub(crate) enum SubreaperRequest {
     Reap,
 }
 
+impl NamesDescriptors for SubreaperRequest {
+    fn descriptors(&self) -> Vec<RawFd> {
+        match self {
+            SubreaperRequest::Spawn(spawn, further) => spawn.descriptors().chain(further.iter().copied()).collect(),
+            SubreaperRequest::Reap => Vec::new(),
+        }
+    }
+}
+
 /// The subreaper's responses.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum SubreaperReply {
@@ -183,10 +211,10 @@ pub(crate) enum Reply {
     Started {
         pid: i32,
     },
-    /// PID 1 is ready. `listener` and `owner` are its fd numbers for the seccomp listener and the owner's pidfd.
+    /// PID 1 is ready. `listener` and `inbox` are its fd numbers for the seccomp listener and the inbox.
     Ready {
         listener: Option<i32>,
-        owner: i32,
+        inbox: i32,
         /// Where the job's mounts are.
         #[serde(default)]
         mount_points: Vec<PathBuf>,
@@ -214,24 +242,4 @@ pub(crate) enum Reply {
 pub(crate) enum Notice {
     RootExited { status: ExitStatus },
     JobEmpty,
-}
-
-/// Sends a message with one write, so that messages from two processes on one socket don't interleave.
-pub(crate) fn send<T: Serialize>(mut to: impl Write, message: &T) -> io::Result<()> {
-    let body = codec::to_vec(message).map_err(io::Error::other)?;
-    let length = u32::try_from(body.len()).map_err(io::Error::other)?;
-    to.write_all(&[&length.to_le_bytes(), body.as_slice()].concat())
-}
-
-/// Receives a message. `UnexpectedEof` when the other side is gone.
-pub(crate) fn receive<T: DeserializeOwned>(mut from: impl Read) -> io::Result<T> {
-    let mut length = [0; 4];
-    from.read_exact(&mut length)?;
-    let length = u32::from_le_bytes(length) as usize;
-    if length > MAX_BYTES {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "a message to or from init is too long"));
-    }
-    let mut bytes = vec![0; length];
-    from.read_exact(&mut bytes)?;
-    codec::from_slice(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }

@@ -5,27 +5,29 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::OwnedFd;
 
 use checkpoint_model::exit_status::{ExitStatus, Root};
 use sys::process::{self, activation};
 use sys::{Pid, libc};
 
-use super::protocol::{Filters, Spawn, SubreaperReply, SubreaperRequest, receive, send};
+use super::protocol::{Filters, Spawn, SubreaperReply, SubreaperRequest};
+use crate::attachments::{self, Attachments};
+use crate::framing::send;
 
-/// Starts the subreaper, which serves the socket that has this number in the owner.
-pub(super) fn start(owner: BorrowedFd<'_>, socket: i32) -> io::Result<Pid> {
-    let socket = File::from(process::pidfd_getfd(owner, socket)?);
-    activation::fork(move || i32::from(serve(owner, &socket).is_err()))
+/// Starts the subreaper, which serves this socket.
+pub(super) fn start(socket: OwnedFd) -> io::Result<Pid> {
+    let socket = File::from(socket);
+    activation::fork(move || i32::from(serve(&socket).is_err()))
 }
 
-fn serve(owner: BorrowedFd<'_>, socket: &File) -> io::Result<()> {
+fn serve(socket: &File) -> io::Result<()> {
     activation::become_subreaper()?;
     let (mut root, mut filters) = (None, Filters::default());
-    while let Ok(request) = receive(socket) {
+    while let Ok((request, attachments)) = attachments::receive(socket) {
         let reply = match request {
             SubreaperRequest::Spawn(spawn, descriptors) => {
-                let started = launch(owner, *spawn, &mut filters, &descriptors).map(Pid::as_raw);
+                let started = launch(*spawn, &mut filters, &descriptors, attachments).map(Pid::as_raw);
                 root = started.as_ref().ok().copied().map(Root::Runs).or(root);
                 SubreaperReply::Spawned(started.map_err(|error| error.raw_os_error().unwrap_or(libc::EINVAL)))
             }
@@ -39,15 +41,18 @@ fn serve(owner: BorrowedFd<'_>, socket: &File) -> io::Result<()> {
     Ok(())
 }
 
-fn launch(owner: BorrowedFd<'_>, spawn: Spawn, filters: &mut Filters, descriptors: &[i32]) -> io::Result<Pid> {
+fn launch(spawn: Spawn, filters: &mut Filters, descriptors: &[i32], mut attachments: Attachments) -> io::Result<Pid> {
     let (options, placement) = (spawn.options(filters), spawn.placement.clone());
-    let (launch, identity) = spawn.fetch(owner)?;
-    if descriptors.is_empty() {
-        return placement.apply(owner, (launch, options), |launch, options| launch.spawn(identity, options));
-    }
-    let fetched = descriptors.iter().map(|&number| process::pidfd_getfd(owner, number));
-    let fetched = fetched.collect::<io::Result<_>>()?;
-    placement.apply(owner, (launch, options), |launch, options| launch.start_activated(identity, options, fetched))
+    let (launch, identity) = spawn.into_launch(&mut attachments)?;
+    let further: Vec<OwnedFd> =
+        descriptors.iter().map(|&number| attachments.take(number)).collect::<io::Result<_>>()?;
+    placement.apply(&mut attachments, (launch, options), |launch, options| {
+        if further.is_empty() {
+            launch.spawn(identity, options)
+        } else {
+            launch.start_activated(identity, options, further)
+        }
+    })
 }
 
 /// Reaps all exited children, and returns whether there are others.

@@ -29,10 +29,13 @@ use sys::process::PidNamespace;
 use sys::process::clone::Launch;
 use sys::process::identity::Identity;
 
+use crate::attachments;
 use crate::container::root::{ContainerRoot, Layers};
 use crate::container::table::Containers;
 use crate::enter::enter_namespace;
-use crate::init::protocol::{Begin, Notice, Reply, Request, Setup, Watch, receive, send};
+use crate::framing::{receive, send};
+use crate::inbox::Inbox;
+use crate::init::protocol::{Begin, Notice, Reply, Request, Setup, Watch};
 use crate::mounts::Mount;
 use crate::name_server::NameServer;
 use crate::sandbox::auxiliary::Auxiliary;
@@ -99,7 +102,7 @@ pub struct Control {
     requests: File,
     /// The host PID and a pidfd of the job's main process.
     root: Mutex<Option<(Pid, OwnedFd)>>,
-    /// The restored auxiliary processes, each with the write end of the pipe for its status, until init has fetched it.
+    /// The restored auxiliary processes, each with the write end of the pipe for its status, until init has received it.
     watched: Mutex<Vec<(u32, OwnedFd)>>,
     inside: SandboxView,
 }
@@ -145,6 +148,8 @@ impl Sandbox {
         let (events, init_events) = pair()?;
         events.set_nonblocking(true).map_err(|error| Error::system("preparing a socket for init", error))?;
         let requests = File::from(OwnedFd::from(requests));
+        let ends = sys::socket::socket_pair(sys::libc::SOCK_SEQPACKET)
+            .map_err(|error| Error::system("creating a socket for init", error))?;
         let mut launcher = Command::new("/proc/self/exe")
             .arg("init")
             .stdin(OwnedFd::from(init_requests))
@@ -152,9 +157,9 @@ impl Sandbox {
             .spawn()
             .map_err(|error| Error::system("starting init", error))?;
 
-        let started = configure_init(&requests, spec.clone(), mounts.to_vec(), name_server, root.as_ref());
+        let started = configure_init(&requests, spec.clone(), mounts.to_vec(), name_server, root.as_ref(), &ends.1);
         let ended = launcher.wait().map_err(|error| Error::system("waiting for init's launcher", error))?;
-        let StartedInit { init, listener, owner, mount_points } = started?;
+        let StartedInit { init, listener, inbox, mount_points } = started?;
         if !ended.success() {
             return Err(Error::Init(format!("its launcher failed with {ended}")));
         }
@@ -179,7 +184,7 @@ impl Sandbox {
                     proc: Arc::new(Proc::new(open("root/proc")?)),
                     pids: Arc::new(pids_of(init).map_err(|error| Error::system("opening the PID namespace", error))?),
                     init,
-                    owner,
+                    inbox: Inbox::new(ends, inbox),
                     calls: InterruptedCalls::default(),
                     timeouts: RestartedTimeouts::default(),
                     libraries: libraries::Inherited::default(),
@@ -409,7 +414,7 @@ impl Control {
             is_container: self.inside.containers.added_with(*pid).is_some(),
         };
         let watches = self.watched().iter().map(watch).collect();
-        send(&self.requests, &Request::Adopt(root, watches)).map_err(|_| Error::Gone)
+        attachments::send(&self.requests, &Request::Adopt(root, watches)).map_err(|_| Error::Gone)
     }
 
     /// Makes [`Control::adopt`] announce a restored auxiliary process.
@@ -456,7 +461,7 @@ impl Control {
     }
 
     fn request(&self, request: &Request) -> Result<Reply> {
-        send(&self.requests, request).map_err(|_| Error::Gone)?;
+        attachments::send(&self.requests, request).map_err(|_| Error::Gone)?;
         receive(&self.requests).map_err(|_| Error::Gone)
     }
 
@@ -508,7 +513,7 @@ impl Drop for Sandbox {
 struct StartedInit {
     init: Pid,
     listener: Option<i32>,
-    owner: i32,
+    inbox: i32,
     mount_points: Vec<PathBuf>,
 }
 
@@ -519,23 +524,25 @@ fn configure_init(
     mounts: Vec<Mount>,
     name_server: Option<NameServer>,
     root: Option<&ContainerRoot>,
+    inbox: &OwnedFd,
 ) -> Result<StartedInit> {
     let lost = |error: io::Error| Error::Init(format!("it exited during setup ({error})"));
     send(requests, &Setup { clock_offsets: spec.clock_offsets }).map_err(lost)?;
     let SandboxSpec { hostname, addresses, hidden, filter, clock_offsets: _ } = spec;
     let root = root.map(ContainerRoot::number);
-    send(requests, &Begin { hostname, addresses, hidden, mounts, name_server, filter, root }).map_err(lost)?;
+    let begin = Begin { hostname, addresses, hidden, mounts, name_server, filter, root, inbox: inbox.as_raw_fd() };
+    attachments::send(requests, &begin).map_err(lost)?;
     let mut init = None;
     let mut ready = None;
     let failure = loop {
         if let Some(init) = init
-            && let Some((listener, owner, mount_points)) = ready.take()
+            && let Some((listener, inbox, mount_points)) = ready.take()
         {
-            return Ok(StartedInit { init, listener, owner, mount_points });
+            return Ok(StartedInit { init, listener, inbox, mount_points });
         }
         match receive(requests) {
             Ok(Reply::Started { pid }) => init = Some(Pid::from_raw(pid)),
-            Ok(Reply::Ready { listener, owner, mount_points }) => ready = Some((listener, owner, mount_points)),
+            Ok(Reply::Ready { listener, inbox, mount_points }) => ready = Some((listener, inbox, mount_points)),
             Ok(other) => break unexpected(&other),
             Err(error) => break lost(error),
         }

@@ -14,7 +14,9 @@ use sys::{Pid, libc};
 
 use super::programs::Program;
 use super::{Sandbox, unexpected};
-use crate::init::protocol::{Reply, Request, SubreaperReply, SubreaperRequest, receive, send};
+use crate::attachments;
+use crate::framing::receive;
+use crate::init::protocol::{Reply, Request, SubreaperReply, SubreaperRequest};
 
 /// How long the subreaper may take to respond. Unlike init, it can be stopped from inside the job.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -179,6 +181,6 @@ impl Versions {
     }
 
     fn request(&self, request: &SubreaperRequest) -> Result<SubreaperReply> {
-        send(&self.socket, request).and_then(|()| receive(&self.socket)).map_err(|_| Error::Gone)
+        attachments::send(&self.socket, request).and_then(|()| receive(&self.socket)).map_err(|_| Error::Gone)
     }
 }

@@ -17,6 +17,7 @@ use sys::proc::{Proc, Stat, Task};
 use sys::process::PidNamespace;
 
 use crate::container::table::Containers;
+use crate::inbox::Inbox;
 use crate::terminals;
 use crate::threads::restarted_timeouts::RestartedTimeouts;
 use crate::threads::timed_syscalls::InterruptedCalls;
@@ -33,8 +34,7 @@ pub struct SandboxView {
     pub pids: Arc<PidNamespace>,
     /// Init's host PID.
     pub init: Pid,
-    /// The fd number, in init and in every stub, of a pidfd for the calling process.
-    pub owner: i32,
+    pub inbox: Inbox,
     /// The known deadlines of its threads' interrupted system calls.
     pub calls: InterruptedCalls,
     /// The deadlines of the calls whose timeouts a pause restarts.

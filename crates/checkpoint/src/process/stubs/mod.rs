@@ -1,7 +1,7 @@
 //! Stubs: empty processes on the target, into which images are restored.
 //!
 //! A stub is a child of init or of another stub, created with the PID that it has to have. Its only mapping is the
-//! region for injected syscalls, and its only open file is a pidfd for the calling process, through which it fetches
+//! region for injected syscalls, and its only open file is the [inbox](checkpoint_sandbox::inbox), from which it gets
 //! file descriptors. All stubs are traced and stopped. A process inherits its creator's session and can leave it only
 //! for a new one, so each stub is forked by a process in the right session.
 
@@ -152,35 +152,44 @@ impl Stubs {
     pub fn join_mounts(&mut self, wanted: Vec<(u32, Option<Mounts<'_>>)>) -> Result<()> {
         let failed = |error| Error::system("opening the job's mount namespace", error);
         let jobs = File::open(format!("/proc/{}/ns/mnt", self.inside.init)).map_err(failed)?;
-        let mut batches = Vec::new();
+        let mut joining: BTreeMap<u32, (BorrowedFd<'_>, Vec<u32>)> = BTreeMap::new();
         for (process, mounts) in wanted {
             let (stub, Mounts { file, number }) =
                 (self.get(process)?, mounts.unwrap_or(Mounts { file: jobs.as_fd(), number: 0 }));
             if std::mem::replace(&mut stub.mounts, number) != number {
                 // Only a single-threaded process can change its mount namespace.
                 stub.end_threads(|_| false)?;
-                batches.push((process, self.setns(file, libc::CLONE_NEWNS)));
+                joining.entry(number).or_insert((file, Vec::new())).1.push(process);
             }
         }
-        self.run_each(&batches, "joining a mount namespace").map(drop)
-    }
-
-    fn setns(&self, namespace: BorrowedFd<'_>, kind: i32) -> SyscallBatch {
-        let mut batch = SyscallBatch::new();
-        let arguments = [self.inside.owner.into(), namespace.as_raw_fd().into(), 0.into()];
-        let fetched = batch.require(libc::SYS_pidfd_getfd, &arguments);
-        batch.require(libc::SYS_setns, &[fetched.into(), kind.into()]);
-        batch.require(libc::SYS_close, &[fetched.into()]);
-        batch
+        let what = "joining a mount namespace";
+        let mut batches = Vec::new();
+        for (namespace, processes) in joining.into_values() {
+            let offer =
+                self.inside.inbox.offer(&[namespace.as_raw_fd()]).map_err(|error| Error::system(what, error))?;
+            let mut batch = SyscallBatch::new();
+            let receipt = offer.accept(&mut batch);
+            let results =
+                self.run_each(&Vec::from_iter(processes.iter().map(|process| (*process, batch.clone()))), what)?;
+            for (process, results) in processes.into_iter().zip(results) {
+                batches
+                    .push((process, setns(receipt.number(&results).map_err(step(process, what))?, libc::CLONE_NEWNS)));
+            }
+        }
+        self.run_each(&batches, what).map(drop)
     }
 
     /// Has a stub call setns(2). For a PID namespace this affects only its future children.
     pub fn join(&mut self, process: u32, namespace: BorrowedFd<'_>, kind: i32, what: &'static str) -> Result<()> {
-        let batch = self.setns(namespace, kind);
-        match process {
-            INIT => self.run_on_init(&batch),
-            _ => self.get(process)?.run(&batch, what).map(drop),
-        }
+        let offer = self.inside.inbox.offer(&[namespace.as_raw_fd()]).map_err(step(process, what))?;
+        let mut run = |batch: &SyscallBatch| match process {
+            INIT => self.run_on_init(batch),
+            _ => self.get(process)?.run(batch, what),
+        };
+        let mut batch = SyscallBatch::new();
+        let receipt = offer.accept(&mut batch);
+        let number = receipt.number(&run(&batch)?).map_err(step(process, what))?;
+        run(&setns(number, kind)).map(drop)
     }
 
     pub fn get(&mut self, process: u32) -> Result<&mut Stub> {
@@ -275,7 +284,7 @@ impl Stubs {
                 .map(|stub| stub.kernel.clone())
                 .unwrap_or_default(),
         };
-        stub.drop_inherited_state(self.inside.owner, session == process, keeps_memory)?;
+        stub.drop_inherited_state(self.inside.inbox.number, session == process, keeps_memory)?;
         self.stubs.insert(process, stub);
         Ok(())
     }
@@ -536,10 +545,9 @@ impl Stubs {
     }
 
     /// Injects syscalls into init.
-    pub fn run_on_init(&mut self, batch: &SyscallBatch) -> Result<()> {
+    pub fn run_on_init(&mut self, batch: &SyscallBatch) -> Result<Results> {
         let (init, region) = self.init.as_mut().ok_or(Error::Gone)?;
-        batch.run(init, *region).map_err(|error| Error::process(INIT, "injecting syscalls", error))?;
-        Ok(())
+        batch.run(init, *region).map_err(|error| Error::process(INIT, "injecting syscalls", error))
     }
 
     /// Resumes init.
@@ -565,6 +573,14 @@ impl Drop for Stubs {
             tracing::warn!(%error, "failed to resume the sandbox's init");
         }
     }
+}
+
+/// The syscalls that enter a namespace and close its fd.
+fn setns(namespace: RawFd, kind: i32) -> SyscallBatch {
+    let mut batch = SyscallBatch::new();
+    batch.require(libc::SYS_setns, &[namespace.into(), kind.into()]);
+    batch.require(libc::SYS_close, &[namespace.into()]);
+    batch
 }
 
 /// Appends a clone3(2) whose child gets these PIDs, ordered from the job's PID namespace to the innermost one.
@@ -648,10 +664,9 @@ impl SyscallInjector for Stubs {
     }
 
     fn import(&mut self, process: u32, descriptor: BorrowedFd<'_>) -> io::Result<RawFd> {
+        let offer = self.inside.inbox.offer(&[descriptor.as_raw_fd()])?;
         let mut batch = SyscallBatch::new();
-        let arguments = [self.inside.owner.into(), descriptor.as_raw_fd().into(), 0.into()];
-        let fetched = batch.require(libc::SYS_pidfd_getfd, &arguments);
-        let results = SyscallInjector::run(self, process, &batch)?;
-        RawFd::try_from(results.get(fetched)?).map_err(io::Error::other)
+        let receipt = offer.accept(&mut batch);
+        receipt.number(&SyscallInjector::run(self, process, &batch)?)
     }
 }

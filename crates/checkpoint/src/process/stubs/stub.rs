@@ -175,7 +175,7 @@ impl Stub {
     }
 
     /// Discards the state inherited from the creator, including its memory unless `keeps_memory` is set.
-    pub(super) fn drop_inherited_state(&mut self, owner: RawFd, lead_session: bool, keeps_memory: bool) -> Result<()> {
+    pub(super) fn drop_inherited_state(&mut self, inbox: RawFd, lead_session: bool, keeps_memory: bool) -> Result<()> {
         let process = self.process;
         let rseq = self.leader.rseq().map_err(step(process, "reading restartable sequences"))?;
         let mut batch =
@@ -183,10 +183,10 @@ impl Stub {
         if lead_session {
             batch.require(libc::SYS_setsid, &[]);
         }
-        if owner > 0 {
-            batch.require(libc::SYS_close_range, &[0.into(), (owner - 1).into()]);
+        if inbox > 0 {
+            batch.require(libc::SYS_close_range, &[0.into(), (inbox - 1).into()]);
         }
-        batch.require(libc::SYS_close_range, &[(owner + 1).into(), u32::MAX.into()]);
+        batch.require(libc::SYS_close_range, &[(inbox + 1).into(), u32::MAX.into()]);
         if !keeps_memory {
             batch.require(libc::SYS_munmap, &[0.into(), self.region.start.into()]);
             let end = self.region.end();
