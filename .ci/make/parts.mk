@@ -134,6 +134,7 @@ part-kubernetes: build-kubernetes
 	$(WITH_RELEASES) $(SLOW_TESTS) --threads=$(or $(CLUSTERS),1)
 
 part-releases:
+	@reason=$$(.ci/requirements unmet earlier-releases | cut -f 2); [ -z "$$reason" ] || $(call skip,$$reason)
 	@for commit in $(MISSING_RELEASES); do git cat-file -e $$commit || $(call skip,the history lacks commit $$commit); done
 	$(MAKE) $(RELEASES)
 	$(WITH_RELEASES) $(SLOW_TESTS)
