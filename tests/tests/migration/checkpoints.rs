@@ -110,6 +110,27 @@ fn a_running_job_is_not_restored_a_second_time() {
     assert!(refused(&output, REFUSED).contains("migd kill redis"));
 }
 
+/// After a return to a checkpoint the epoch is the time in seconds, which quick migrations overtake.
+#[test]
+fn a_second_return_to_a_checkpoint_supersedes_the_last_run() {
+    let fixture = Fixture::new();
+    let server = fixture.serve_redis();
+    let file = fixture.path("redis.job");
+    let _ = checkpoint(&fixture, "redis", &file, &["--leave-running"]);
+    let return_on = |node| {
+        let _ = fixture.migd_output("A", &["kill", "-s", "KILL", "redis"]);
+        let _ = fixture.wait_for_end("redis");
+        restore(&fixture, &file, node).epoch
+    };
+    return_on("A");
+    let hops = [("A", "B"), ("B", "A")].into_iter().cycle().take(8);
+    let last = hops.map(|(from, to)| fixture.move_job("redis", from, to).summary.epoch).max().expect("an epoch");
+    assert!(return_on("B") > last);
+    fixture.wait_until_it_serves("redis", server);
+    assert_eq!(fixture.job("redis").node, "B");
+    let _ = fixture.move_job("redis", "B", "A");
+}
+
 #[test]
 fn an_invalid_file_is_refused_without_side_effects() {
     let fixture = Fixture::new();

@@ -27,6 +27,7 @@ use daemon_node::peer::protocol::placement::Applicant;
 use daemon_node::peer::{Feature, Peers, request};
 use daemon_node::store::handle::Store;
 use daemon_node::store::job_cache::JobCache;
+use daemon_node::store::manifests::Records;
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::boxed;
 use daemon_storage::job_root::JobRoot;
@@ -316,8 +317,7 @@ async fn ensure_record(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord
                 "the address {address} of job {label} is no longer in the cluster's prefixes"
             )));
         }
-        // The current time in seconds exceeds every epoch that the job can have had before.
-        let owner = Owner { node: IN_FILE.to_owned(), epoch: unix_ms() / 1000 };
+        let owner = Owner { node: IN_FILE.to_owned(), epoch: next_epoch(&node.store, filed).await? };
         let wanted = JobRecord { owner, home: None, reservation: None, ..filed.clone() };
         match cluster.restore_job(&wanted).await.map_err(|error| node.store.report_error(error))? {
             RestoreOutcome::Recorded(record) if record.name == filed.name => {
@@ -334,6 +334,15 @@ async fn ensure_record(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord
             }
         }
     }
+}
+
+/// An epoch above all that a job without a claim has had. A claim with a lower one would be deleted as outdated.
+async fn next_epoch(store: &Store, filed: &JobRecord) -> Result<u64, ApiError> {
+    let records = Records::read(store, &filed.id).await?;
+    let recorded = [records.manifest().map(|it| it.version.epoch), records.lost().map(|it| it.job.owner.epoch)];
+    let last = recorded.into_iter().flatten().fold(filed.owner.epoch, u64::max);
+    // The time in seconds covers the runs that the store no longer knows.
+    Ok(last.saturating_add(1).max(unix_ms() / 1000))
 }
 
 /// Releases the name and addresses of a checkpointed job. The file can still be restored until they are reassigned.
