@@ -36,7 +36,9 @@ fn a_fast_writer_is_throttled_without_noticing() {
         fixture.wait_for_log("A", "writer", &format!("pass {passes}"));
     };
 
-    let summary = moved(&fixture, "B", &["--bandwidth", "16MB"]);
+    // The link must be well above the writer's lowest rate. Between two of the longest pauses, the writer dirties about
+    // 80 pages on an emulated CPU, which makes 14 MB/s.
+    let summary = moved(&fixture, "B", &["--bandwidth", "32MB"]);
     assert!(summary.throttled.is_some() && summary.freeze_bytes < MEMORY_BYTES / 2, "{summary:?}");
     check();
 
