@@ -151,9 +151,10 @@ machines: deb $(if $(filter kubernetes,$(or $(CASES),kubernetes)),kubernetes-ima
 
 # The directory of Debian 12's kernel and of the disk that it boots.
 OLD_KERNEL ?= $(TARGET_DIR)/old-kernel
+OLD_KERNEL_PACKAGES := qemu-system-x86 e2fsprogs kmod cpio rsync
 
 old-kernel: test-packages ## Run the tests of `make test` in a VM with Linux 6.1 and huge pages (needs root, takes hours; TESTS='FILE [NAME]')
-	@.ci/packages qemu-system-x86 e2fsprogs kmod cpio rsync
+	@.ci/packages $(OLD_KERNEL_PACKAGES)
 	tests/machines/old-kernel $(OLD_KERNEL) $(or $(TESTS),--promises --profile slow)
 
 stack: build test-packages ## Drain nginx, an application and PostgreSQL, configured by job names, from node to node under load (needs root)

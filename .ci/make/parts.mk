@@ -134,10 +134,17 @@ part-kubernetes: build-kubernetes
 	$(WITH_RELEASES) $(SLOW_TESTS) --threads=$(or $(CLUSTERS),1)
 
 part-releases:
-	@reason=$$(.ci/requirements unmet earlier-releases | cut -f 2); [ -z "$$reason" ] || $(call skip,$$reason)
 	@for commit in $(MISSING_RELEASES); do git cat-file -e $$commit || $(call skip,the history lacks commit $$commit); done
 	$(MAKE) $(RELEASES)
-	$(WITH_RELEASES) $(SLOW_TESTS)
+	if [ -z "$$(.ci/requirements unmet earlier-releases)" ]; then $(WITH_RELEASES) $(SLOW_TESTS); else $(MAKE) releases-in-vm; fi
+
+# For a machine on whose kernel the earlier releases start no job. It resumes after the tests that have passed at this commit.
+releases-in-vm:
+	@[ -e $(MACHINES)/disk.img ] || $(call skip,earlier releases need a VM on this kernel: run 'make machines' once)
+	@.ci/packages $(OLD_KERNEL_PACKAGES)
+	$(WITH_RELEASES) FULL_LENGTH=1 KERNEL_IMAGE=$(MACHINES) RESUME_LOG=$(SKIP_FILE:.skipped=.tests) \
+		tests/machines/old-kernel $(TARGET_DIR)/releases/vm releases --profile slow --ignored=only
+	@grep -q ' and 0 were skipped' $(TARGET_DIR)/releases/vm/log || $(call skip,the kernel of the VM can't run all tests)
 
 part-rustdoc: rustdoc
 
