@@ -139,10 +139,11 @@ part-releases:
 	if [ -z "$$(.ci/requirements unmet earlier-releases)" ]; then $(WITH_RELEASES) $(SLOW_TESTS); else $(MAKE) releases-in-vm; fi
 
 # For a machine on whose kernel the earlier releases start no job. It resumes after the tests that have passed at this commit.
+# With CPUs that QEMU 7.2 emulates in parallel, Linux 7.3 panics on a stale breakpoint after it has patched a tracepoint.
 releases-in-vm:
 	@[ -e $(MACHINES)/disk.img ] || $(call skip,earlier releases need a VM on this kernel: run 'make machines' once)
 	@.ci/packages $(OLD_KERNEL_PACKAGES)
-	$(WITH_RELEASES) FULL_LENGTH=1 KERNEL_IMAGE=$(MACHINES) RESUME_LOG=$(SKIP_FILE:.skipped=.tests) \
+	$(WITH_RELEASES) FULL_LENGTH=1 QEMU_THREADS=single KERNEL_IMAGE=$(MACHINES) RESUME_LOG=$(SKIP_FILE:.skipped=.tests) \
 		tests/machines/old-kernel $(TARGET_DIR)/releases/vm releases --profile slow --ignored=only
 	@grep -q ' and 0 were skipped' $(TARGET_DIR)/releases/vm/log || $(call skip,the kernel of the VM can't run all tests)
 
