@@ -64,6 +64,11 @@ impl Machine for FakeMachine {
         }))
     }
 
+    /// Unit tests are unoptimized and share the machine with each other.
+    fn needs_etcd_trial(&self) -> bool {
+        false
+    }
+
     fn route_via(&self, address: IpAddr, node: &NodeAddress, _: bool) -> io::Result<bool> {
         let via = node.hop_for(address).ok_or(io::ErrorKind::AddrNotAvailable)?;
         self.host.routes.lock().insert((self.name.clone(), address), via);

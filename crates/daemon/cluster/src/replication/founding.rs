@@ -93,8 +93,7 @@ pub(crate) async fn migrate_to_etcd(node: &Arc<Node>, wanted: usize) -> anyhow::
             let exit = member.report().exit.map(|exit| format!(": {exit}")).unwrap_or_default();
             format!("the etcd member on node {} does not respond{exit}", founder.name)
         })?;
-        // Unit tests are unoptimized and share the machine with each other.
-        if !cfg!(test) && std::env::var_os(SKIP_TRIAL).is_none() {
+        if node.machine.needs_etcd_trial() && std::env::var_os(SKIP_TRIAL).is_none() {
             tokio::time::timeout(TRIAL_TIMEOUT, benchmark(etcd)).await.map_err(|_| TooSlow(founder.name.clone()))??;
         }
         migrate::migrate_here(node, &place.to_string()).await?;

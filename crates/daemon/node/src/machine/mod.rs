@@ -92,6 +92,11 @@ pub trait Machine: Send + Sync + 'static {
     /// The missing feature.
     fn check_kernel_tcp(&self) -> io::Result<()>;
 
+    /// Whether a new etcd must prove that it is fast enough here before it gets the store.
+    fn needs_etcd_trial(&self) -> bool {
+        true
+    }
+
     /// Routes an address to another node; a local job's own route takes precedence. If `is_carried`, also proxies ARP
     /// or NDP for it. Returns whether proxying has just begun, so that the address must be announced.
     ///
