@@ -355,6 +355,32 @@ fn a_new_controller_continues_from_every_phase() {
     delete_without_remains(&cluster, "statefulsets");
 }
 
+#[test]
+#[ignore = "slow: needs a Kubernetes cluster"]
+fn a_new_controller_continues_a_migration_that_is_copying_a_claim() {
+    let cluster = Cluster::without_chart(&[]);
+    // The copy outlasts the controller's lease.
+    cluster.script(&["chart", "--set=migration.tokenGrace=3s,daemon.bandwidth=1MB"]);
+    cluster.script(&["load", "redis"]);
+    cluster.kubectl(&["cordon", "b"]);
+    let spec = "{storageClassName: migd, accessModes: [ReadWriteOnce], resources: {requests: {storage: 128Mi}}}";
+    let claims = format!("volumeClaimTemplates: [{{metadata: {{name: data}}, spec: {spec}}}]");
+    cluster.apply(&workload("StatefulSet", &claims, REDIS));
+    cluster.wait_until_ready("statefulset/app");
+    let mut redis = Redis::connect(&cluster, "client", &cluster.get(&["pod/app-0"])["status"]["podIP"]);
+    let inside = |script| cluster.kubectl(&["exec", "app-0", "--", "sh", "-ec", script]);
+    let sum = inside("head -c 45000000 /dev/urandom >/data/file; md5sum /data/file");
+
+    cluster.kubectl(&["uncordon", "b"]);
+    migrate(&cluster, "app", "podName: app-0");
+    wait_until("the job migrates", || cluster.sh("a", "migd history").contains("in progress"));
+    kill_controllers(&cluster);
+    await_migrations(&cluster, "Succeeded");
+    settled_pods(&cluster, 1, "b");
+    assert_eq!(redis.call("PING"), "+PONG");
+    assert_eq!(inside("md5sum /data/file"), sum);
+}
+
 /// The layers belong to containerd, and have other inode numbers on each node.
 #[test]
 #[ignore = "slow: needs a Kubernetes cluster"]

@@ -50,8 +50,11 @@ fn a_migration_is_predicted_limited_and_cancelled() {
     assert!(prediction.bytes >= 2 * BYTES && !prediction.downtime.is_zero(), "{dry_run}");
     assert!(prediction.duration.as_secs() >= 2 * BYTES / BYTES_PER_SECOND, "{dry_run}");
 
-    let is_copying = || fixture.file_on("B", "/srv/data").exists();
+    // A client that takes over from the one that began a migration, as a Kubernetes controller does, must see it.
+    let target = || fixture.lab.jobs("A").expect("the daemon responds").remove(0).moving_to;
+    let is_copying = || fixture.file_on("B", "/srv/data").exists() && target().as_deref() == Some("B");
     assert_says(&cancel(&fixture, &["-v", "/srv/data"], is_copying), &["phase files", "it was cancelled"]);
+    assert_eq!(target(), None);
 
     let unlimited = ["move", "job", "B", "--bandwidth", "none", "--max-downtime", "1h", "--downtime-goal", "1h"];
     let result = expect(&fixture, "A", &unlimited, 0);

@@ -152,7 +152,8 @@ fn a_job_that_is_paused_for_a_migration_can_be_killed() {
     let daemon = status.expect("the daemon responds").pid;
     std::thread::scope(|scope| {
         let moving = scope.spawn(|| fixture.lab.migrate("frozen", "A", "B", api::SocketPlacement::Along));
-        while fixture.lab.jobs("A").expect("the daemon responds").iter().all(|job| job.moving_to.is_none()) {}
+        while fixture.lab.jobs("A").expect("the daemon responds").iter().all(|job| job.state != api::JobState::Moving) {
+        }
         // With its daemon stopped, the target can't commit, so the job stays paused.
         stop(daemon);
         wait_until_paused(pid);

@@ -102,7 +102,8 @@ pub struct JobView {
     pub state: JobState,
     /// The job's home node, if its addresses and sockets are on another node.
     pub home: Option<HomeView>,
-    /// The target, during a migration. It equals `node` while post-copy is still fetching pages from the source.
+    /// The target, during a migration. That includes its checks and the copy of the job's files, when `state` is still
+    /// [`JobState::Running`]. It equals `node` while post-copy is still fetching pages from the source.
     pub moving_to: Option<String>,
     /// How the job terminated, if it has.
     pub exit: Option<Exit>,

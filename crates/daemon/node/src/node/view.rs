@@ -66,7 +66,8 @@ impl LocalJob {
                 (JobState::Starting, None, None)
             }
             Phase::Starting => (JobState::Starting, None, None),
-            Phase::Running => (JobState::Running, None, None),
+            // The daemon checks the job and copies its files before the shim learns of a migration.
+            Phase::Running => (JobState::Running, self.destination(), None),
             Phase::Moving { to } => (JobState::Moving, Some(to), None),
             Phase::Unclear => (JobState::Unreachable, None, None),
             Phase::Ended(ended) => (JobState::Exited, None, Some(ended)),
