@@ -112,6 +112,14 @@ impl Cluster {
         serde_json::from_str(&self.kubectl(&[&["get", "--output=json"], arguments].concat())).expect("JSON")
     }
 
+    /// The pods of the chart's `agent` or `controller`. A pod that its kubelet has rejected is replaced but remains, and
+    /// is left out.
+    pub fn pods_of(&self, component: &str) -> Vec<Value> {
+        let selector = format!("--selector=app.kubernetes.io/component={component}");
+        let list = self.get(&["pods", "--namespace=migd-system", &selector, "--field-selector=status.phase!=Failed"]);
+        list["items"].as_array().expect("a list").clone()
+    }
+
     /// Waits until an object such as `pod/web` or `deployment/web` is ready.
     pub fn wait_until_ready(&self, object: &str) {
         match object.split_once('/') {

@@ -217,9 +217,8 @@ fn the_only_node_with_the_store_is_deleted_and_returns() {
     let [_, _, founder] = membership(&cluster, "a");
     let other = if founder == "a" { "b" } else { "a" };
     let load = serve(&cluster, "before", other);
-    let controllers =
-        cluster.get(&["pods", "--namespace=migd-system", "--selector=app.kubernetes.io/component=controller"]);
-    let node = |replica: usize| &controllers["items"][replica]["spec"]["nodeName"];
+    let controllers = cluster.pods_of("controller");
+    let node = |replica: usize| &controllers[replica]["spec"]["nodeName"];
     assert_ne!(node(0), node(1), "the controller's replicas share a node");
 
     cluster.script(&["poweroff", &founder]);

@@ -7,9 +7,7 @@ use crate::admission::assert_refused;
 use crate::migration::{await_migrations, bare_pod, cluster, drain, idle, inside, kubectl, migrate};
 
 fn component(cluster: &Cluster, name: &str) -> serde_json::Value {
-    let all =
-        cluster.get(&["pods", "--namespace=migd-system", &format!("--selector=app.kubernetes.io/component={name}")]);
-    all["items"].as_array().unwrap().iter().find(|pod| pod["metadata"]["deletionTimestamp"].is_null()).unwrap().clone()
+    cluster.pods_of(name).into_iter().find(|pod| pod["metadata"]["deletionTimestamp"].is_null()).unwrap()
 }
 
 #[test]
