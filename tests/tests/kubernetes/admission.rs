@@ -4,7 +4,7 @@ use std::process::Output;
 
 use tests::kubernetes::Cluster;
 
-use crate::migration::{idle, kubectl, wait_until, workload};
+use crate::migration::{idle, kubectl, workload};
 
 fn pod(name: &str, fields: &str) -> String {
     format!(
@@ -62,7 +62,9 @@ fn without_the_controller_only_the_pods_of_the_runtime_class_are_blocked() {
     cluster.apply(&pod("ours", "runtimeClassName: migd, nodeName: a,"));
     let controller = |arguments: &[&str]| cluster.kubectl(&[&["--namespace=migd-system"], arguments].concat());
     controller(&["scale", "deployment/migd-controller", "--replicas=0"]);
-    wait_until("no controller is left", || cluster.pods_of("controller").is_empty());
+    // A pod that its kubelet has rejected is never deleted.
+    let selector = "--selector=app.kubernetes.io/component=controller";
+    controller(&["wait", "--for=delete", "pods", selector, "--field-selector=status.phase!=Failed"]);
 
     assert_refused(&cluster.try_apply(&pod("new", "runtimeClassName: migd,")), "failed calling webhook");
     cluster.apply(&pod("other", "nodeName: a,"));

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use api::{Exit, MigrationOutcome, request};
+use api::{Exit, JobState, MigrationOutcome, request};
 use sys::libc;
 use sys::proc::{Proc, Task};
 use tests::Fixture;
@@ -152,8 +152,7 @@ fn a_job_that_is_paused_for_a_migration_can_be_killed() {
     let daemon = status.expect("the daemon responds").pid;
     std::thread::scope(|scope| {
         let moving = scope.spawn(|| fixture.lab.migrate("frozen", "A", "B", api::SocketPlacement::Along));
-        while fixture.lab.jobs("A").expect("the daemon responds").iter().all(|job| job.state != api::JobState::Moving) {
-        }
+        while fixture.lab.jobs("A").expect("the daemon responds").iter().all(|job| job.state != JobState::Moving) {}
         // With its daemon stopped, the target can't commit, so the job stays paused.
         stop(daemon);
         wait_until_paused(pid);
