@@ -117,7 +117,7 @@ impl Service {
     }
 
     async fn start_entry(&self, request: StartRequest, entry: Arc<Entry>) -> anyhow::Result<()> {
-        let (input, outputs, holder) = entry.stdio.open()?;
+        let (input, outputs, holder) = entry.stdio.open().await?;
         *lock(&entry.input_holder) = holder;
         let (container, events, container_id) = (Arc::clone(&entry.container), self.events.clone(), request.id);
         if let Some((process, controls)) = &entry.command {

@@ -2,12 +2,17 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::time::Duration;
 
+use anyhow::Context;
 use api::{Output, Stream};
+use nix::errno::Errno;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe::{OpenOptions, Receiver, Sender};
 
 const CHUNK_BYTES: usize = 32 << 10;
+const READER_INTERVAL: Duration = Duration::from_millis(10);
+const READER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The paths of the FIFOs. A missing stream has an empty one.
 #[derive(Debug, Clone)]
@@ -38,15 +43,41 @@ pub struct Input {
 
 impl Paths {
     /// Also returns a writer of standard input, which keeps it from ending while containerd restarts.
-    pub fn open(&self) -> io::Result<(Input, Outputs, Option<Sender>)> {
-        // With a reader of its own, the shim waits for a containerd that restarts.
-        let sender = |path: &String| {
-            (!path.is_empty()).then(|| OpenOptions::new().read_write(true).open_sender(path)).transpose()
-        };
+    pub async fn open(&self) -> anyhow::Result<(Input, Outputs, Option<Sender>)> {
         let fifo = (!self.stdin.is_empty()).then(|| OpenOptions::new().open_receiver(&self.stdin)).transpose()?;
-        let outputs = Outputs { stdout: sender(&self.stdout)?, stderr: sender(&self.stderr)?, offset: 0 };
-        Ok((Input { fifo, offset: 0, unaccepted: VecDeque::new() }, outputs, sender(&self.stdin)?))
+        let stdout = open_output(&self.stdout).await?;
+        // With a terminal, containerd doesn't read standard error.
+        let stderr = if self.terminal { open_sender(&self.stderr)? } else { open_output(&self.stderr).await? };
+        let input = Input { fifo, offset: 0, unaccepted: VecDeque::new() };
+        Ok((input, Outputs { stdout, stderr, offset: 0 }, open_sender(&self.stdin)?))
     }
+}
+
+/// With a reader of its own, the shim waits for a containerd that restarts.
+fn open_sender(path: &str) -> io::Result<Option<Sender>> {
+    (!path.is_empty()).then(|| OpenOptions::new().read_write(true).open_sender(path)).transpose()
+}
+
+/// Waits for containerd, which opens its end in the background. If a process exited before that, its output would be lost,
+/// and containerd would wait for a writer forever.
+async fn open_output(path: &str) -> anyhow::Result<Option<Sender>> {
+    if path.is_empty() {
+        return Ok(None);
+    }
+    let connect = async {
+        loop {
+            match OpenOptions::new().open_sender(path) {
+                Err(error) if error.raw_os_error() == Some(Errno::ENXIO as i32) => {}
+                opened => return opened,
+            }
+            tokio::time::sleep(READER_INTERVAL).await;
+        }
+    };
+    // Closing this writer before the next one is open would end the stream.
+    let _first = tokio::time::timeout(READER_TIMEOUT, connect)
+        .await
+        .with_context(|| format!("containerd hasn't opened {path} within {READER_TIMEOUT:?}"))??;
+    Ok(open_sender(path)?)
 }
 
 impl Outputs {
@@ -86,5 +117,41 @@ impl Input {
         let count = usize::try_from(total.saturating_sub(self.offset)).unwrap_or(usize::MAX);
         self.unaccepted.drain(..count.min(self.unaccepted.len()));
         self.offset = self.offset.max(total);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::sys::stat::Mode;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_late_reader_gets_the_output_of_a_process_that_exits_at_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let [stdout, stderr] = ["out", "err"].map(|name| directory.path().join(name).display().to_string());
+        for path in [&stdout, &stderr] {
+            nix::unistd::mkfifo(path.as_str(), Mode::S_IRWXU).unwrap();
+        }
+        let paths = Paths { stdin: String::new(), stdout, stderr, terminal: false };
+        let process = async {
+            let (_, mut outputs, _) = paths.open().await.unwrap();
+            outputs.write(&Output { stream: Stream::Err, offset: 0, bytes: b"failed".into() }).await.unwrap();
+        };
+        let containerd = async {
+            let mut readers = Vec::new();
+            for path in [&paths.stdout, &paths.stderr] {
+                tokio::time::sleep(READER_INTERVAL * 2).await;
+                readers.push(OpenOptions::new().open_receiver(path).unwrap());
+            }
+            readers
+        };
+        let ((), readers) = tokio::join!(process, containerd);
+        for (mut reader, expected) in readers.into_iter().zip(["", "failed"]) {
+            let mut text = String::new();
+            let read = tokio::time::timeout(READER_TIMEOUT, reader.read_to_string(&mut text)).await;
+            read.expect("the stream ends").unwrap();
+            assert_eq!(text, expected);
+        }
     }
 }
