@@ -22,8 +22,8 @@ type List = fn(&Inspector, u64) -> io::Result<Vec<Extent>>;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Extent {
     seq: u32,
-    address: u64,
-    len: u32,
+    pub address: u64,
+    pub len: u32,
     /// The address of its `struct page`, unless it is a buffer's linear part.
     pub page: Option<u64>,
 }

@@ -2,14 +2,14 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{IpProtocol, IpRepr, TcpPacket, TcpSeqNumber};
 
 use super::queues::PAGE_BYTES;
-use super::{Inspector, Loopback, Role};
+use super::{Inspector, Loopback, Record, Role};
 use crate::socket;
 
 /// The alignment of the direct mapping and of the array of `struct page` (Documentation/arch/x86/x86_64/mm.rst).
@@ -19,29 +19,18 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// `TCP_RECV_QUEUE` and `TCP_SEND_QUEUE` of the restored client, each with its first sequence number.
 const QUEUES: [(i32, i32); 2] = [(1, 1000), (2, 2000)];
 
-fn unknown() -> io::Error {
-    io::Error::other("the kernel's TCP sockets have an unknown structure")
+fn unknown(part: &str) -> io::Error {
+    io::Error::other(format!("the kernel's TCP sockets have an unknown structure ({part})"))
 }
 
 impl Inspector {
     /// Finds the addresses that BTF doesn't provide, and tests the result.
     pub(super) fn calibrate(&mut self) -> io::Result<()> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let mut client = TcpStream::connect_timeout(&listener.local_addr()?, TIMEOUT)?;
-        let (mut server, _) = listener.accept()?;
-        // A reset leaves nothing in TIME-WAIT.
-        for end in [&server, &client] {
-            socket::set_option(end.as_fd(), libc::SOL_SOCKET, libc::SO_LINGER, &1_u64.to_le_bytes())?;
-        }
         let data: Vec<u8> = (0..2500_u32).flat_map(u32::to_le_bytes).collect();
-        client.write_all(&data)?;
-        server.read_exact(&mut [0])?;
-
-        let role = Role::Open(socket::unix::inode(server.as_fd())?);
-        let record = self.sockets()?.into_iter().find(|record| record.role == role).ok_or_else(unknown)?;
+        let (client, mut server) = connection(&data)?;
+        let record = self.record_of(server.as_fd())?;
         self.namespace = self.memory.field(record.address.0, self.layout.common.namespace)?;
-        let page = self.received_extents(record.address.0)?.iter().find_map(|extent| extent.page);
-        self.page_bias = self.find_page_bias(page.ok_or_else(unknown)?)?.ok_or_else(unknown)?;
+        self.page_bias = self.find_page_bias(&record, &data)?.ok_or_else(|| unknown("page addresses"))?;
         let at = &record.variables;
         let is_right = (record.local, record.remote) == (server.local_addr()?, server.peer_addr()?)
             && self.unread(&record, at.rcv_nxt.wrapping_sub(at.copied_seq))? == data[1..];
@@ -53,7 +42,7 @@ impl Inspector {
         socket::set_int_option(server.as_fd(), libc::IPPROTO_TCP, libc::TCP_CORK, 1)?;
         server.write_all(&data[100..200])?;
         let queued = self.unacknowledged(&self.socket(record.address)?, 200)?;
-        (is_right && queued == data[..200]).then_some(()).ok_or_else(unknown)
+        (is_right && queued == data[..200]).then_some(()).ok_or_else(|| unknown("queued data"))
     }
 
     /// Tests a restore for each IP version that the namespace has.
@@ -86,30 +75,59 @@ impl Inspector {
         set(libc::TCP_REPAIR, 0)?;
         (&client).write_all(b"restored")?;
 
-        let role = Role::Open(socket::unix::inode(listener.as_fd())?);
-        let record = self.sockets()?.into_iter().find(|record| record.role == role).ok_or_else(unknown)?;
-        let [child] = self.accept_queue(&record)?[..] else { return Err(unknown()) };
+        let record = self.record_of(listener.as_fd())?;
+        let [child] = self.accept_queue(&record)?[..] else { return Err(unknown("accept queue")) };
         let was_queued = self.socket(child)?.role == Role::Queued;
         let (server, _) = listener.accept()?;
         server.set_read_timeout(Some(TIMEOUT))?;
         server.peek(&mut [0])?;
         let child = self.socket(child)?;
         let is_right = was_queued && (child.local, child.remote) == flow && self.unread(&child, 8)? == b"restored";
-        is_right.then_some(()).ok_or_else(unknown)
+        is_right.then_some(()).ok_or_else(|| unknown("accepted connection"))
+    }
+
+    fn record_of(&self, socket: BorrowedFd<'_>) -> io::Result<Record> {
+        let role = Role::Open(socket::unix::inode(socket)?);
+        self.sockets()?.into_iter().find(|record| record.role == role).ok_or_else(|| unknown("list of sockets"))
     }
 
     /// Most kernels export neither base address. But the `struct page` of a top-level page table points to its owner, and
     /// the table's address leaves one candidate per gigabyte of memory.
-    fn find_page_bias(&self, any_page: u64) -> io::Result<Option<u64>> {
+    ///
+    /// A freed table keeps that pointer, and owners' addresses are reused. A candidate therefore counts only if it leads to
+    /// the `data` that `socket` has received.
+    fn find_page_bias(&self, socket: &Record, data: &[u8]) -> io::Result<Option<u64>> {
+        let extents = self.received_extents(socket.address.0)?;
+        let paged = extents.iter().filter_map(|extent| Some((extent.len as usize, extent.address, extent.page?)));
+        let Some((len, address, any_page)) = paged.filter(|(len, ..)| (1..=data.len()).contains(len)).max() else {
+            return Ok(None);
+        };
         let (at, size) = (&self.layout.paging, self.layout.sizes.page as u64);
         let mm = self.memory.field(self.memory.current_task()?, at.mm)?;
         let table = self.memory.field(mm, at.table)?;
         let step = REGION_BYTES / PAGE_BYTES * size;
         let nearest = any_page - any_page % step + table % REGION_BYTES / PAGE_BYTES * size;
-        let mut candidates = (0..REGIONS_MAX).flat_map(|n| [nearest.wrapping_add(n * step), nearest - (n + 1) * step]);
-        let page = candidates.find(|page| self.memory.field(*page, at.table_owner).is_ok_and(|owner| owner == mm));
-        Ok(page.map(|page| table.wrapping_sub(self.page_content(page))))
+        let candidates = (0..REGIONS_MAX).flat_map(|n| [nearest.wrapping_add(n * step), nearest - (n + 1) * step]);
+        let content = |bias| self.memory.bytes(address.wrapping_add(bias), len);
+        Ok(candidates
+            .filter(|page| self.memory.field(*page, at.table_owner).is_ok_and(|owner| owner == mm))
+            .map(|page| table.wrapping_sub(self.page_content(page)))
+            .find(|bias| content(*bias).is_ok_and(|bytes| data.windows(len).any(|part| part == bytes))))
     }
+}
+
+/// A client, and its server, which has read the first byte of `data`.
+fn connection(data: &[u8]) -> io::Result<(TcpStream, TcpStream)> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let mut client = TcpStream::connect_timeout(&listener.local_addr()?, TIMEOUT)?;
+    let (mut server, _) = listener.accept()?;
+    // A reset leaves nothing in TIME-WAIT.
+    for end in [&server, &client] {
+        socket::set_option(end.as_fd(), libc::SOL_SOCKET, libc::SO_LINGER, &1_u64.to_le_bytes())?;
+    }
+    client.write_all(data)?;
+    server.read_exact(&mut [0])?;
+    Ok((client, server))
 }
 
 /// The IP packet with which the restored client would have completed its handshake.
@@ -133,10 +151,24 @@ fn final_ack((to, from): (SocketAddr, SocketAddr)) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
     #[test]
     fn a_kernel_from_6_9_on_passes() {
         if let Err(error) = super::super::check() {
             assert_eq!(error.to_string(), "the kernel is older than Linux 6.9");
         }
+    }
+
+    #[test]
+    fn a_page_table_with_the_right_owner_must_also_lead_to_the_data() {
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+        crate::net::netlink::Netlink::open().unwrap().set_up(super::super::loopback::INDEX, None, None).unwrap();
+        let mut inspector = Inspector::new().unwrap();
+        let bias = std::mem::take(&mut inspector.page_bias);
+        let (_client, server) = connection(&[1; 10_000]).unwrap();
+        let record = inspector.record_of(server.as_fd()).unwrap();
+        assert_eq!(inspector.find_page_bias(&record, &[1; 10_000]).unwrap(), Some(bias));
+        assert_eq!(inspector.find_page_bias(&record, &[2; 10_000]).unwrap(), None);
     }
 }
