@@ -27,6 +27,10 @@ use crate::context::JobContext;
 use crate::failover::{self, Attempt};
 use crate::readiness;
 
+/// A shim reports the end of its job, and then releases the job's network and files.
+const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const SHIM_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Watches the jobs with automatic failover.
 #[boxed]
 pub async fn run(node: Arc<JobContext>) -> Infallible {
@@ -170,8 +174,13 @@ async fn replace(
         ApiError::new(ErrorKind::Conflict, format!("job {} {state} node {}", job.label(), node.name))
             .hint("repeat the command")
     };
-    if node.machine.shims().iter().any(|shim| shim.job == job.id()) {
-        return Err(conflict("still has its shim on"));
+    // With a failed disk the run may never be settled, so the driver can't wait for this.
+    let deadline = Instant::now() + SHIM_EXIT_TIMEOUT;
+    while node.machine.shims().iter().any(|shim| shim.job == job.id()) {
+        if Instant::now() > deadline {
+            return Err(conflict("still has its shim on"));
+        }
+        sleep(SHIM_POLL_INTERVAL).await;
     }
     node.machine.remove_cgroup(job.id()).await;
     let basis = Basis::read(&node.store, &job.handle.description().id).await?;
