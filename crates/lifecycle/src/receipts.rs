@@ -44,7 +44,8 @@ impl Receipt {
             let may_run = claimed == Some(epoch) && !self.fails_over && intent != Intent::Remove;
             return (!may_run).then_some(Correction::Bury);
         }
-        match stored.entry {
+        // The starts of an earlier epoch prove nothing, because a restore from a checkpoint resets their count.
+        match entry {
             // A start after the stop would have begun a new epoch.
             Some(Entry { version, .. }) if (version.epoch, version.intent) == (epoch, Intent::Run) => {
                 Some(Correction::Stop(starts.max(version.starts)))
@@ -52,6 +53,23 @@ impl Receipt {
             Some(entry) if (entry.version.starts, entry.version.intent) >= (starts, intent) => None,
             _ if entry.is_some() || claimed == Some(epoch) => Some(Correction::Stop(starts)),
             _ => Some(Correction::Replace),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stored::Claim;
+
+    #[test]
+    fn a_stop_overrides_an_earlier_epoch_with_more_starts() {
+        let version = |epoch, starts, intent| Version { epoch, starts, intent, ..Version::default() };
+        let receipt = Receipt { version: version(9, 1, Intent::Stop), is_removed: false, fails_over: true };
+        let entry = Some(Entry { is_own: false, version: version(6, 5, Intent::Run), custody: Custody::Held });
+        for (claim, expected) in [(Claim::Foreign(6), Correction::Replace), (Claim::Own(9), Correction::Stop(1))] {
+            let stored = Stored { entry, claim: Some(claim), ..Stored::default() };
+            assert_eq!(receipt.correct(&stored, false), Some(expected), "{claim:?}");
         }
     }
 }

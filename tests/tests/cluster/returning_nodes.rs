@@ -144,6 +144,38 @@ fn commands_that_a_node_has_missed_outlast_a_restored_store() {
 }
 
 #[test]
+fn a_stop_outlasts_a_restored_store_that_lists_the_job_on_its_former_node() {
+    let mut fixture = Setup::default().nodes(4).short_timing().up();
+    migd_on(&fixture, "D", "run -d --name db -w / --restart=always sleep infinity", 0);
+    let backup = fixture.path("backup");
+    migd_on(&fixture, "A", &format!("cluster backup {backup}"), 0);
+    migd_on(&fixture, "A", "move db B", 0);
+    migd_on(&fixture, "A", "node label B role=db", 0);
+    migd_on(&fixture, "A", "update --failover auto --require role=db db", 0);
+    await_running(&fixture, "A", |job| job.node == "B" && job.service.witness.is_some());
+    fixture.lab.cut_power("B").unwrap();
+    migd_on(&fixture, "C", "stop db", 0);
+
+    for node in ["C", "D", "A"] {
+        fixture.lab.kill_daemon(node).unwrap();
+    }
+    restore_store(&fixture, &backup);
+    fixture.lab.restart_daemon("A").unwrap();
+    // The job's node registers first, then the node with the receipt, and the former node last.
+    fixture.reboot("B");
+    await_words(&fixture, "A", "volume prune", "node C has not registered");
+    fixture.lab.restart_daemon("C").unwrap();
+    await_words(&fixture, "A", "volume prune", "node D has not registered");
+    fixture.lab.restart_daemon("D").unwrap();
+    eventually(|| {
+        let listing = call(&fixture.lab.control("B"), &request::Jobs::new(true)).map_err(|error| error.to_string())?;
+        let is_stopped = matches!(&listing.jobs[..], [job] if job.node == "B" && job.service.stopped);
+        is_stopped.then_some(()).ok_or_else(|| format!("{listing:?}\n{}", fixture.state_logs()))
+    });
+    assert_eq!(fixture.shims("B").len(), 0);
+}
+
+#[test]
 fn a_lost_job_leaves_its_volume_to_the_job_that_has_rescued_it() {
     let mut fixture = Setup::default().nodes(3).short_timing().up();
     migd_on(&fixture, "A", "node label B role=db", 0);

@@ -77,10 +77,17 @@ async fn apply(node: &Node, kept: Manifest) -> Result<(), ApiError> {
     let Some(correction) = receipt.correct(&records.seen_from(&kept.job.owner.node), has_run_since) else {
         return Ok(());
     };
+    // The claim may be from the backup, and the job's node may have published a later epoch beside it.
+    let later = records.manifest().filter(|it| records.claim().is_some_and(|old| old.owner.epoch < it.job.owner.epoch));
     let written = match correction {
         Correction::Stop(starts) => {
             let status = records.manifest().map_or(Status::Claimed, |manifest| manifest.status);
-            let stopped = records.mark(status, |it| (it.version.starts, it.version.intent) = (starts, Intent::Stop));
+            let stopped = records.mark(status, |it| {
+                if let Some(later) = later {
+                    (it.job, it.version) = (later.job.clone(), later.version);
+                }
+                (it.version.starts, it.version.intent) = (starts, Intent::Stop);
+            });
             manifests::commit(store, &stopped.delete(restart_key(id))).await.map_err(|error| store.report_error(error))
         }
         Correction::Replace => {
@@ -96,7 +103,7 @@ async fn apply(node: &Node, kept: Manifest) -> Result<(), ApiError> {
         }
     };
     // A write without a response may have been applied.
-    if let Some(job) = records.job() {
+    for job in records.job().into_iter().chain(later.map(|it| &it.job)) {
         sweep_request::send(node, &job.owner.node).await;
     }
     written.inspect(|()| tracing::info!(job = %id, ?correction, "repeated a command that the restored store lacked"))

@@ -27,10 +27,12 @@ impl World {
         let Some(correction) = receipt.correct(&records.seen_from(kept.node), has_run_since) else { return Ok(()) };
         trace!(self, "{place:?} has a receipt: {correction:?}");
         let only = |manifest| Records { manifest: Some(manifest), ..Records::default() };
+        let later = records.manifest.filter(|it| records.claim.is_some_and(|old| old.epoch < it.version.epoch));
         let after = match correction {
             Correction::Stop(starts) => {
                 let status = records.manifest.map_or(Status::Claimed, |it| it.status);
-                let mut manifest = records.marked(status, self.now_ms).manifest;
+                let later = later.map(|it| Manifest { updated_ms: self.now_ms, ..it });
+                let mut manifest = later.or(records.marked(status, self.now_ms).manifest);
                 manifest.iter_mut().for_each(|it| (it.version.starts, it.version.intent) = (starts, Intent::Stop));
                 Records { manifest, restarts: false, ..records }
             }
@@ -39,7 +41,8 @@ impl World {
         };
         let written = self.rewrite(place, after);
         self.has_stray_write |= written.is_err() && self.delayed.iter().any(|(_, it)| it.job == job);
-        records.owner().iter().filter(|it| it.node != node).for_each(|owner| self.request_sweep(owner.node));
+        let owners = records.owner().map(|it| it.node).into_iter().chain(later.map(|it| it.node));
+        owners.filter(|owner| *owner != node).for_each(|owner| self.request_sweep(owner));
         written
     }
 }
