@@ -77,8 +77,7 @@ async fn apply(node: &Node, kept: Manifest) -> Result<(), ApiError> {
     let Some(correction) = receipt.correct(&records.seen_from(&kept.job.owner.node), has_run_since) else {
         return Ok(());
     };
-    // The claim may be from the backup, and the job's node may have published a later epoch beside it.
-    let later = records.manifest().filter(|it| records.claim().is_some_and(|old| old.owner.epoch < it.job.owner.epoch));
+    let later = records.later_manifest();
     let written = match correction {
         Correction::Stop(starts) => {
             let status = records.manifest().map_or(Status::Claimed, |manifest| manifest.status);

@@ -13,7 +13,7 @@ use cluster_addr::{JobId, JobRecord};
 use daemon_node::node::Node;
 use daemon_node::peer::request;
 use daemon_node::store::census::Census;
-use daemon_node::store::manifests::{Records, Status};
+use daemon_node::store::manifests::Records;
 use daemon_node::task::boxed;
 use host::durable;
 use lifecycle::Custody;
@@ -59,9 +59,7 @@ pub(crate) async fn release_ended_checkpoint(node: &Node, records: &Records) -> 
     if ended.is_none_or(|ended| ended < epoch) {
         return Ok(());
     }
-    let is_registered = records.manifest().is_some_and(|manifest| manifest.version.epoch > epoch);
-    let transaction = if is_registered { records.unchanged() } else { records.mark(Status::Missing, |_| {}) };
-    records.release_with(&node.store, &transaction).await
+    records.release_with(&node.store, &records.mark_missing()).await
 }
 
 /// Buries a job that another has replaced. If its node has returned first, the job stays, because it may run. One with

@@ -167,7 +167,7 @@ impl World {
                 return Ok(None);
             }
             self.promises[rival].excuse_for_namesake();
-            self.rewrite((rival, node), records.marked(Status::Missing, self.now_ms))?;
+            self.rewrite((rival, node), records.marked_missing(self.now_ms))?;
         }
         Ok(Some(step.definition.name))
     }

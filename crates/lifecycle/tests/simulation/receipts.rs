@@ -27,7 +27,7 @@ impl World {
         let Some(correction) = receipt.correct(&records.seen_from(kept.node), has_run_since) else { return Ok(()) };
         trace!(self, "{place:?} has a receipt: {correction:?}");
         let only = |manifest| Records { manifest: Some(manifest), ..Records::default() };
-        let later = records.manifest.filter(|it| records.claim.is_some_and(|old| old.epoch < it.version.epoch));
+        let later = records.later_manifest();
         let after = match correction {
             Correction::Stop(starts) => {
                 let status = records.manifest.map_or(Status::Claimed, |it| it.status);

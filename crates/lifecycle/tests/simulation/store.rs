@@ -103,6 +103,10 @@ impl Records {
         self.claim.or(self.holder().filter(|(_, custody)| *custody != Custody::Removed).map(|(owner, _)| owner))
     }
 
+    pub fn later_manifest(&self) -> Option<Manifest> {
+        self.manifest.filter(|it| self.claim.is_some_and(|claim| claim.epoch < it.version.epoch))
+    }
+
     pub fn custody(&self) -> Option<Custody> {
         self.claim.map(|_| Custody::Held).or(self.holder().map(|(_, custody)| custody))
     }
@@ -125,6 +129,10 @@ impl Records {
             (manifest.status, manifest.updated_ms) = (status, now_ms);
         }
         self.released()
+    }
+
+    pub fn marked_missing(self, now_ms: u64) -> Records {
+        if self.later_manifest().is_some() { self.released() } else { self.marked(Status::Missing, now_ms) }
     }
 
     pub fn buried(self, now_ms: u64) -> Records {

@@ -305,7 +305,7 @@ async fn evict_outdated_rivals(node: &Node, job: &JobRecord, among: Rivals) -> R
         if rival.started_ms > job.started_ms || !is_unconfirmed && !is_replaced {
             return Ok(Some(rival.id));
         }
-        records.release_with(store, &records.mark(Status::Missing, |_| {})).await?;
+        records.release_with(store, &records.mark_missing()).await?;
     }
     Ok(None)
 }

@@ -160,6 +160,11 @@ impl Records {
         self.manifest.as_ref().map(|manifest| &manifest.value)
     }
 
+    /// The manifest, if the job's node has published it beside an earlier claim, which is from a backup.
+    pub fn later_manifest(&self) -> Option<&Manifest> {
+        self.manifest().filter(|it| self.claim().is_some_and(|claim| claim.owner.epoch < it.job.owner.epoch))
+    }
+
     /// The record of the job's loss, unless the job has turned up since.
     pub fn lost(&self) -> Option<&LostJob> {
         let lost = &self.lost.as_ref().filter(|_| self.claim.is_none())?.value;
@@ -236,6 +241,11 @@ impl Records {
         let Some(mut manifest) = self.marked(status) else { return self.unchanged() };
         change(&mut manifest);
         self.unchanged().put(manifest_key(&self.id), encode(&manifest))
+    }
+
+    /// The transaction for the release of an outdated claim. The job counts as missing, unless it has turned up.
+    pub fn mark_missing(&self) -> Transaction {
+        if self.later_manifest().is_some() { self.unchanged() } else { self.mark(Status::Missing, |_| {}) }
     }
 
     /// The transaction that deletes all records but the claim.
@@ -366,11 +376,9 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn an_arrived_job_awaits_the_manifest_of_its_epoch() {
-        let id = JobId::from_entropy([1; 12]);
-        let job = |(node, epoch): (&str, u64)| JobRecord {
-            id: id.clone(),
+    fn job((node, epoch): (&str, u64)) -> JobRecord {
+        JobRecord {
+            id: JobId::from_entropy([1; 12]),
             name: "db".to_owned(),
             address: [10, 77, 0, 1].into(),
             address6: None,
@@ -379,12 +387,22 @@ mod tests {
             home: None,
             command: Vec::new(),
             started_ms: 0,
-        };
+        }
+    }
+
+    /// The records of a job with this owner, and with a manifest that node `a` has written at this epoch.
+    fn records(owner: Option<(&str, u64)>, written_at: Option<u64>) -> Records {
         let manifest = |epoch| {
             let mut manifest = Manifest::new(job(("a", epoch)), Status::Claimed);
             manifest.version.epoch = epoch;
             Read::written(manifest)
         };
+        let (claim, manifest) = (owner.map(job).map(Read::written), written_at.map(manifest));
+        Records { claim, manifest, ..Records::empty(job(("a", 0)).id) }
+    }
+
+    #[test]
+    fn an_arrived_job_awaits_the_manifest_of_its_epoch() {
         for (case, owner, written_at, awaits) in [
             ("migrated", Some(("b", 2)), Some(1), true),
             ("restored on the same node", Some(("a", 3)), Some(1), true),
@@ -394,8 +412,18 @@ mod tests {
             ("stopped", None, Some(1), false),
             ("of an earlier release", Some(("b", 2)), None, false),
         ] {
-            let (claim, manifest) = (owner.map(job).map(Read::written), written_at.map(manifest));
-            assert_eq!(Records { claim, manifest, ..Records::empty(id.clone()) }.awaits_manifest(), awaits, "{case}");
+            assert_eq!(records(owner, written_at).awaits_manifest(), awaits, "{case}");
         }
+    }
+
+    #[test]
+    fn the_release_of_an_outdated_claim_keeps_a_later_manifest() {
+        for written_at in [None, Some(1), Some(2)] {
+            let writes = records(Some(("b", 2)), written_at).mark_missing().writes;
+            let [(key, Some(bytes))] = &writes[..] else { panic!("{written_at:?}: {writes:?}") };
+            let Manifest { status, job, .. } = decode(key, bytes).unwrap();
+            assert_eq!((status, &*job.owner.node, job.owner.epoch), (Status::Missing, "b", 2));
+        }
+        assert_eq!(records(Some(("b", 2)), Some(3)).mark_missing().writes, []);
     }
 }
