@@ -57,7 +57,16 @@ pub fn rescue(cluster: &Cluster, jobs: &[Job], lost: &str, rng: &mut Rng) {
             format!("run --rm --name JOB-rescue -v VOLUME:/mnt {options} -- {}", job.appending_program(number))
         };
         let Some(options) = turn.migd(&line(""), &[]).err().and_then(|said| remedies::options(&said)) else { continue };
-        turn.migd(&line(&options), &[]).expect("the options that migd recommends start the job");
+        let rescued = turn.migd(&line(&options), &[]);
+        // An automatic failover may have given the volume to the job itself since the refusal.
+        if rescued.as_ref().is_err_and(|said| said.contains(&format!("is in use by job {} on node", job.name))) {
+            eventually(|| match job.find(cluster, via)? {
+                Some(row) if row["node"] != lost => Ok(()),
+                row => Err(format!("job {} keeps its volume, but hasn't failed over: {row:?}", job.name)),
+            });
+            continue;
+        }
+        rescued.expect("the options that migd recommends start the job");
         let mut known = job.known();
         known.acknowledged.push((number, api::unix_ms()));
         // Its node doesn't restart it on another job's data.
