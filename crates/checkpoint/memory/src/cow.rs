@@ -8,10 +8,10 @@ use std::io;
 
 use checkpoint_model::image::layout::{AreaFlags, ProcessLayout};
 use checkpoint_model::ranges::{Span, SpanSet};
-use sys::Pid;
 use sys::memory::pagemap::{Category, Entry, Pagemap, Query};
 
 use crate::PAGE;
+use crate::clean_ranges::NO_ADDRESS_SPACE;
 
 /// Minimum shared memory for which a child starts as a copy of its parent.
 const MIN_SHARED_BYTES: u64 = 1 << 20;
@@ -85,15 +85,18 @@ pub(crate) fn inherited(parent: &ProcessLayout, sent: &SpanSet, child: &ProcessL
 }
 
 /// Whether a child shares enough memory with its parent. After execve(2) it doesn't.
-pub(crate) fn is_worthwhile(parent: (&Pagemap, &ProcessLayout), child: (Pid, &ProcessLayout)) -> io::Result<bool> {
+pub(crate) fn is_worthwhile(parent: (&Pagemap, &ProcessLayout), child: (&Pagemap, &ProcessLayout)) -> io::Result<bool> {
     let own = child.1.areas.iter().filter(|area| area.has_own_pages()).map(|area| area.span()).collect();
-    let mut pagemap = Pagemap::open(child.0)?;
+    let mut pagemap = child.0.try_clone()?;
     let present = Query { any_of: Category::PRESENT, ..Query::default() };
     let mut common = 0;
     for span in parent.1.forked().kept(child.1).intersection(&own).spans() {
         // Scan only present pages, because programs may reserve terabytes.
         let mut runs = Vec::new();
-        pagemap.scan(span.start, span.end, &present, |run| runs.push(Span { start: run.start, end: run.end }))?;
+        match pagemap.scan(span.start, span.end, &present, |run| runs.push(Span { start: run.start, end: run.end })) {
+            Err(error) if error.raw_os_error() == Some(NO_ADDRESS_SPACE) => return Ok(false),
+            other => other?,
+        }
         for run in runs {
             visit_shared(parent.0, &pagemap, run, &mut |page, _| {
                 common += page.length();

@@ -144,6 +144,45 @@ fn a_child_of_an_exiting_parent_is_listed_once_reparented() {
     assert_eq!(late.unwrap(), [(3, 1), (4, 3)]);
 }
 
+/// A sink that kills a process at the first layout, and counts the processes that begin as their parents.
+struct Killer {
+    victim: Option<sys::Pid>,
+    copies: usize,
+}
+
+impl MemorySink for Killer {
+    fn layout(&mut self, layout: Layout) -> io::Result<()> {
+        if let Some(victim) = self.victim.take() {
+            sys::process::kill(victim, sys::libc::SIGKILL)?;
+            let deadline = Instant::now() + Duration::from_secs(20);
+            while support::Stat::read(victim).is_some() {
+                assert!(Instant::now() < deadline, "process {victim} isn't reaped");
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
+        self.copies = layout.processes.iter().filter(|process| process.begins_as_parent).count();
+        Ok(())
+    }
+
+    fn pages(&mut self, _: MemoryChunk<'_>) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn a_parent_may_exit_before_its_child_is_copied() {
+    let scratch = Scratch::new();
+    let (puppet, mut source) = puppet::Puppet::start(&scratch);
+    puppet.fill(puppet.allocate(512, sys::libc::MAP_PRIVATE), 512, 1);
+    puppet.fork();
+    let parent = processes(&source.group).into_iter().find(|process| process.parent != 1).unwrap();
+    puppet.fork();
+    let (mut tracker, mut sink) = (new_tracker(), Killer { victim: Some(parent.pid), copies: 0 });
+    tracker.copy_parents();
+    source.round(&mut tracker, &mut sink);
+    assert_eq!(sink.copies, 2);
+}
+
 #[test]
 fn a_mapped_file_replaced_just_before_the_freeze_is_copied_as_deleted() {
     let scratch = Scratch::new();

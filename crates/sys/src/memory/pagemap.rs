@@ -126,6 +126,14 @@ impl Pagemap {
         })
     }
 
+    /// Returns another handle to the same address space, even if that is gone.
+    ///
+    /// # Errors
+    /// The error of dup(2).
+    pub fn try_clone(&self) -> io::Result<Pagemap> {
+        Ok(Pagemap { pid: self.pid, file: self.file.try_clone()?, buffer: self.buffer.clone() })
+    }
+
     /// Whether the kernel reports guard pages ([`Category::GUARD`]).
     #[must_use]
     pub fn knows_guard_pages(&mut self) -> bool {

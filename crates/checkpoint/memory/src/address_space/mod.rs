@@ -173,7 +173,7 @@ impl AddressSpace {
     /// Whether `child` should start on the target as a copy of this process. `is_frozen` means that both are frozen.
     pub fn is_worth_copying(&self, child: &AddressSpace, is_frozen: bool) -> io::Result<bool> {
         let is_sent = is_frozen || self.is_write_tracked();
-        Ok(is_sent && cow::is_worthwhile((&self.pagemap, &self.layout), (child.process.pid, &child.layout))?)
+        Ok(is_sent && cow::is_worthwhile((&self.pagemap, &self.layout), (&child.pagemap, &child.layout))?)
     }
 
     /// Records that the target forks this process from its parent, whose memory it already has.
@@ -184,7 +184,8 @@ impl AddressSpace {
         let kept = self.avoid_seams(&parent.layout.forked().kept(&self.layout));
         self.sent = self.sent.intersection(&kept);
         let sent = self.sent.difference(&parent.zeros.union(&parent.unread).union(&parent.postponed));
-        Ok(Parent { pagemap: Pagemap::open(parent.process.pid)?, sent, is_frozen })
+        // The parent may have exited since its pages were sent. It then shares none.
+        Ok(Parent { pagemap: parent.pagemap.try_clone()?, sent, is_frozen })
     }
 
     /// Reopens the process's memory if it has called execve(2). Returns whether it needs a new userfaultfd.
@@ -467,4 +468,27 @@ fn assume(mapping: &Mapping, known: &HashMap<Mapping, DetailedMapping>) -> Detai
         assumed.flags.extend([*b"ac", *b"mw"]);
     }
     assumed
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    /// An address space is gone after execve(2) as after an exit, but only an exit excuses an error.
+    #[test]
+    fn a_child_whose_address_space_is_gone_shares_nothing() {
+        let mut cat = Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        cat.stdin.as_ref().unwrap().write_all(b"\n").unwrap();
+        cat.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let pid = Pid::from_raw(cat.id().cast_signed());
+        let process = TrackedProcess { process: 2, parent: 1, session: 2, terminal: None, pid };
+        let mut space = AddressSpace::new(process).unwrap();
+        space.survey(&mut Objects::default()).unwrap();
+        cat.wait().unwrap();
+        assert!(space.layout.areas.iter().any(Area::has_own_pages));
+        assert!(!space.is_worth_copying(&space, true).unwrap());
+    }
 }
