@@ -1,7 +1,7 @@
 //! Plays rounds in a lab, and checks the state after each.
 
 use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -32,6 +32,8 @@ pub struct Scenario {
     at: [&'static str; 2],
     /// The target's shims. They are looked up in advance, because scanning /proc takes longer than some steps.
     target_shims: Vec<u32>,
+    /// The log of the target's shim that was found with them.
+    target_log: Option<File>,
 }
 
 /// How a round ended without a violation.
@@ -48,7 +50,7 @@ impl Scenario {
         let spec = Spec { nodes: 3, ..Spec::new(unique_name("faults")).expect("this program has a path") };
         let fixture = Setup::of(spec).daemon_arguments("--log debug").up();
         let job = Job::start(&fixture, "B", program);
-        Scenario { fixture, job, at: ["B", "C"], target_shims: Vec::new() }
+        Scenario { fixture, job, at: ["B", "C"], target_shims: Vec::new(), target_log: None }
     }
 
     pub fn play(&mut self, round: Round, lasting: Duration) -> Result<Ending> {
@@ -62,8 +64,9 @@ impl Scenario {
         let cancelled = self.inject(round.fault, lasting)?;
         // The daemon repeats an attempt that met a transient obstacle, so the owner isn't final before this.
         let last_event = wait_for_end(&events)?;
+        let is_survivable = self.as_injected(round)?.is_survivable();
         let owner = eventually(|| match self.owner() {
-            Err(error) if !round.is_survivable() => self.check_lost().context(error).map(|()| None),
+            Err(error) if !is_survivable => self.check_lost().context(error).map(|()| None),
             owner => owner.map(Some),
         });
         let said = || format!("the last event was {last_event:?}");
@@ -91,6 +94,15 @@ impl Scenario {
         eventually(|| self.fixture.lab.move_job(NAME, self.at[0], self.at[1])).context("the second migration fails")?;
         self.at.reverse();
         eventually(|| self.owner()).map(|_| ending)
+    }
+
+    /// On a busy machine, the target's shim may have begun to run the job before the kill arrives. Its log shows that.
+    fn as_injected(&mut self, round: Round) -> Result<Round> {
+        let log = self.target_log.take().filter(|_| round.fault == Fault::Kill(Victim::Shim(Node::Target)));
+        let Some(mut log) = log else { return Ok(round) };
+        log.rewind()?;
+        let has_run = io::read_to_string(log)?.contains("action=Run");
+        Ok(if has_run { Round { moment: super::run::MOMENT, ..round } } else { round })
     }
 
     fn name(&self, node: Node) -> &'static str {
@@ -148,6 +160,7 @@ impl Scenario {
             }
             let log = if node == Node::Source { Some(&mut source) } else { target.as_mut() };
             if log.is_some_and(|log| log.read_to_string(&mut text).is_ok()) && text.contains(words) {
+                self.target_log = target;
                 return Ok(());
             }
             std::thread::sleep(Duration::from_micros(50));
