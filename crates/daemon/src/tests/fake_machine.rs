@@ -29,6 +29,9 @@ impl Drop for FakeHost {
 /// The name of a node that can't run the kernel TCP engine.
 pub const OLD_KERNEL: &str = "old-kernel";
 
+/// The name of a node that is slow to add a route.
+pub const SLOW_ROUTES: &str = "slow-routes";
+
 pub struct FakeMachine {
     pub name: String,
     pub host: Arc<FakeHost>,
@@ -71,6 +74,9 @@ impl Machine for FakeMachine {
 
     fn route_via(&self, address: IpAddr, node: &NodeAddress, _: bool) -> io::Result<bool> {
         let via = node.hop_for(address).ok_or(io::ErrorKind::AddrNotAvailable)?;
+        if self.name == SLOW_ROUTES {
+            daemon_node::task::block(|| std::thread::sleep(STEP * 60));
+        }
         self.host.routes.lock().insert((self.name.clone(), address), via);
         Ok(false)
     }

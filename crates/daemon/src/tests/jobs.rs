@@ -210,3 +210,17 @@ async fn a_refusal_quotes_the_doctor_finding() {
     };
     assert_eq!(reasons, ["node B: there are no wheels: nothing rolls; remedy: buy wheels"]);
 }
+
+#[tokio::test]
+async fn a_port_is_published_only_once_each_node_routes_to_its_job() {
+    let cluster = TestCluster::new();
+    let a = cluster.daemon("A", None, JoinMode::Create { prefixes: Vec::new() }).await;
+    let _slow = cluster.daemon(fake_machine::SLOW_ROUTES, None, JoinMode::Join(a.peer)).await;
+    // The daemons share a network namespace, so the kernel has to choose a port for each.
+    let mut port: PublishedPort = "127.0.0.1:80:80".parse().unwrap();
+    port.node_port = 0;
+    let mut definition = definition("web", "prog", "A", false);
+    definition.network.publish.push(port);
+    let job = a.client.call(&request::Run::new(definition)).await.unwrap();
+    assert_eq!(cluster.route(fake_machine::SLOW_ROUTES, job.address), Some(a.peer.ip()));
+}

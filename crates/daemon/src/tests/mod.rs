@@ -180,19 +180,7 @@ impl Daemon {
     }
 
     async fn run_for(&self, name: &str, program: &str, home: &str, restart: bool) -> Result<JobView, ClientError> {
-        let request = RunRequest {
-            name: Some(name.into()),
-            argv: vec![program.into()],
-            env: Vec::new(),
-            cwd: "/".into(),
-            node: Some(home.into()),
-            address: None,
-            user: None,
-            isolation: Isolation::default(),
-            restart,
-            in_place_of: None,
-        };
-        self.client.call(&request::Run::new(api::JobDefinition::new(request))).await
+        self.client.call(&request::Run::new(definition(name, program, home, restart))).await
     }
 
     async fn jobs(&self) -> JobListing {
@@ -282,6 +270,21 @@ fn kind(error: ClientError) -> ErrorKind {
         ClientError::Api(error) => error.kind,
         other => panic!("{other:#}"),
     }
+}
+
+fn definition(name: &str, program: &str, home: &str, restart: bool) -> JobDefinition {
+    JobDefinition::new(RunRequest {
+        name: Some(name.into()),
+        argv: vec![program.into()],
+        env: Vec::new(),
+        cwd: "/".into(),
+        node: Some(home.into()),
+        address: None,
+        user: None,
+        isolation: Isolation::default(),
+        restart,
+        in_place_of: None,
+    })
 }
 
 fn drain_request(node: &str) -> DrainRequest {

@@ -12,12 +12,14 @@ use parking_lot::{Mutex, MutexGuard};
 use super::gateway::state::Gateways;
 use super::options::NodeOptions;
 use super::path_state::PathState;
+use super::route_progress::RouteProgress;
 
 /// The node with its network state.
 pub struct NetworkContext {
     pub node: Arc<Node>,
     /// The cluster's NAT setting and published ports.
     pub gateways: Gateways,
+    pub(super) routes: RouteProgress,
     uplinks: Vec<String>,
     reach: Reach,
     options: NodeOptions,
@@ -42,6 +44,7 @@ impl NetworkContext {
         Self {
             node,
             gateways: Gateways::default(),
+            routes: RouteProgress::default(),
             uplinks,
             reach,
             options,

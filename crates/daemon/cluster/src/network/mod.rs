@@ -7,7 +7,7 @@
 //! | [`path_mtu`] | probes the paths to other nodes |
 //! | [`paths`], [`probe_packets`], [`path_state`] | finds links that filter job addresses |
 //! | [`entry`], [`entry_hook`] | the role of the node to which a cloud routes the prefixes |
-//! | [`routes`] | routes to the jobs on other nodes |
+//! | [`routes`], [`route_progress`] | routes to the jobs on other nodes |
 //! | [`reconcile`] | derives the node-wide kernel configuration, and applies it |
 //! | [`gateway`] | translates outgoing connections, and publishes ports |
 //! | [`repair`] | repairs what other programs have changed |
@@ -28,5 +28,6 @@ pub mod paths;
 pub(crate) mod probe_packets;
 pub mod reconcile;
 pub mod repair;
+pub(crate) mod route_progress;
 pub mod routes;
 pub mod topology_watch;

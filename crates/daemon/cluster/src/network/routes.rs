@@ -54,6 +54,7 @@ async fn watch_once(node: &Arc<NetworkContext>, cluster: &Cluster, names: &Publi
         migrate::after_change(node).await;
     }
     node.store.set_failure(None);
+    node.routes.set(None);
     for gone in node.job_cache.replace_all(&records) {
         unroute(node, &gone);
     }
@@ -67,6 +68,7 @@ async fn watch_once(node: &Arc<NetworkContext>, cluster: &Cluster, names: &Publi
     }
     remove_strays(&*node.machine, cluster, &records);
     node.jobs.request_sweep();
+    node.routes.set(Some(revision));
     let mut watch = cluster.watch_jobs(revision).await?;
     loop {
         let change = tokio::select! {
@@ -76,7 +78,9 @@ async fn watch_once(node: &Arc<NetworkContext>, cluster: &Cluster, names: &Publi
         let Some(change) = change else { return Ok(()) };
         revision = change.revision;
         tracing::trace!(revision, key = change.key, "change");
+        node.routes.set(None);
         take(node, cluster, change, names).await;
+        node.routes.set(Some(revision));
     }
 }
 

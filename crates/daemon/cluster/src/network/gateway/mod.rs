@@ -36,6 +36,8 @@ use super::reconcile;
 
 /// Interval between readings of the store.
 const READ_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a new port waits for the route to its job. The node that publishes it waits longer for the response.
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Reads the settings from the store, and applies them.
 ///
@@ -47,9 +49,17 @@ pub async fn sync(node: &Arc<NetworkContext>) -> Result<GatewayHealth, ApiError>
     let mut proxies = node.gateways.proxies.lock().await;
     let exists = |job: &JobId| node.job_cache.get(job.as_str()).is_some();
     let read = records::read(&*node.store.client(), exists).await;
-    let mut settings = read.map_err(|error| node.store.report_error(error.into()))?;
+    let (mut settings, jobs_revision) = read.map_err(|error| node.store.report_error(error.into()))?;
+    let former = node.gateways.settings().unwrap_or_default().ports;
+    // A port can be read before the watch reports its job. Without the job's route and the gateway, the proxy would
+    // accept clients and then reset them.
+    if settings.ports.iter().any(|(port, record)| former.get(port) != Some(record))
+        && tokio::time::timeout(ROUTE_TIMEOUT, node.routes.reached(jobs_revision)).await.is_err()
+    {
+        tracing::warn!("publishing a port although the route to its job may be missing");
+    }
     // A store that was restored from a backup lacks newer ports until their jobs' nodes have claimed them again.
-    for (port, record) in node.gateways.settings().unwrap_or_default().ports {
+    for (port, record) in former {
         if exists(&record.job) {
             settings.ports.entry(port).or_insert(record);
         }
@@ -146,9 +156,9 @@ async fn reclaim(node: &Arc<NetworkContext>, rules: &HashMap<String, NetworkRule
     let mut conflicts = BTreeMap::new();
     if !jobs.is_empty() {
         let (store, failed) = (node.store.client(), |error: _| node.store.report_error(Into::into(error)));
-        let stored = records::read(&*store, |_| true).await.map_err(failed)?.ports;
+        let (stored, _) = records::read(&*store, |_| true).await.map_err(failed)?;
         for (job, rules) in jobs {
-            let is_claimed = |port| stored.get(&node_port(port)).is_some_and(|record| record.job == job.id);
+            let is_claimed = |port| stored.ports.get(&node_port(port)).is_some_and(|record| record.job == job.id);
             if !rules.publish.iter().all(is_claimed) {
                 match records::claim(&*store, &job, rules).await.map_err(failed)? {
                     Some(holder) => drop(conflicts.insert(job.name, holder)),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use api::{NetworkRules, PublishedPort, Transport};
 use cluster_addr::records::{decode, encode, job_key};
-use cluster_addr::store::{ClusterStore, Expect, Outcome, StoreError, Transaction};
+use cluster_addr::store::{ClusterStore, Expect, Outcome, Revision, StoreError, Transaction};
 use cluster_addr::{JobId, JobRecord};
 use daemon_node::peer::protocol::PortRecord;
 use daemon_node::task::boxed;
@@ -42,8 +42,12 @@ fn port_key(port: &PublishedPort) -> String {
 }
 
 /// Reads the settings, and removes the ports of jobs that are gone. Jobs for which `is_known` holds count as existing.
-pub(crate) async fn read(store: &dyn ClusterStore, is_known: impl Fn(&JobId) -> bool) -> Result<Settings, StoreError> {
-    let mut settings = Settings::default();
+/// Also returns the latest revision of the other jobs' records.
+pub(crate) async fn read(
+    store: &dyn ClusterStore,
+    is_known: impl Fn(&JobId) -> bool,
+) -> Result<(Settings, Revision), StoreError> {
+    let (mut settings, mut latest) = (Settings::default(), 0);
     for entry in store.list(PREFIX).await?.entries {
         let (key, found) = (entry.key, entry.versioned);
         if key == NAT_KEY {
@@ -51,7 +55,10 @@ pub(crate) async fn read(store: &dyn ClusterStore, is_known: impl Fn(&JobId) -> 
         } else if key.starts_with(PORTS) {
             let record: PortRecord = decode(&key, &found.value)?;
             let job = job_key(&record.job);
-            if is_known(&record.job) || store.get(&job).await?.is_some() {
+            if is_known(&record.job) {
+                settings.ports.insert(node_port(&record.port), record);
+            } else if let Some(unknown) = store.get(&job).await? {
+                latest = latest.max(unknown.revision);
                 settings.ports.insert(node_port(&record.port), record);
             } else {
                 let unchanged = Transaction::default().expect(&key, Expect::Revision(found.revision));
@@ -59,7 +66,7 @@ pub(crate) async fn read(store: &dyn ClusterStore, is_known: impl Fn(&JobId) -> 
             }
         }
     }
-    Ok(settings)
+    Ok((settings, latest))
 }
 
 #[boxed]
