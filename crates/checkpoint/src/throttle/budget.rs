@@ -27,7 +27,7 @@ const ACTIVE_SECONDS: f64 = 0.04;
 const STEADY_ACTIVITY: f64 = 0.4;
 /// Threads that are found within this time of the start have no history, and count as steady.
 const START_SECONDS: f64 = 0.1;
-/// Bursts are throttled once half of the maximum debt has lasted this long.
+/// Bursts are throttled once half of the maximum debt has lasted this long, or at once if no steady writer is heavy.
 const OVERDRAWN_SECONDS: f64 = 3.0;
 /// Shorter pauses are saved up.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -96,10 +96,11 @@ impl Budget {
         if debt_seconds <= 0.0 {
             return;
         }
-        let is_overdrawn = self.overdrawn >= OVERDRAWN_SECONDS;
+        let is_deep = debt_seconds > DEBT_SECONDS / 2.0;
+        let is_overdrawn = self.overdrawn >= OVERDRAWN_SECONDS || is_deep && !self.has_heavy_steady_writer();
         let is_liable = |account: &Account| is_overdrawn || account.activity >= STEADY_ACTIVITY;
         let written = || self.accounts.values().filter(|account| is_liable(account)).map(|account| account.written);
-        let share = if debt_seconds > DEBT_SECONDS / 2.0 { HEAVY_SHARE_IN_DEBT } else { HEAVY_SHARE };
+        let share = if is_deep { HEAVY_SHARE_IN_DEBT } else { HEAVY_SHARE };
         let heavy = written().fold(0.0, f64::max) * share;
         let writers = written().filter(|written| *written >= heavy).count() as f64;
         let penalty = (1.0 + debt_seconds / PENALTY_SECONDS).min(PENALTY_MAX);
@@ -124,6 +125,13 @@ impl Budget {
     /// Forgets a thread that has exited or stopped writing.
     pub fn forget(&mut self, thread: u32) {
         self.accounts.remove(&thread);
+    }
+
+    /// Only the first write to a page in each round counts, so a steady writer that soon dirties all its memory looks
+    /// like a burst. No other thread can pay for it.
+    fn has_heavy_steady_writer(&self) -> bool {
+        let heavy = self.accounts.values().map(|account| account.written).fold(0.0, f64::max) * HEAVY_SHARE_IN_DEBT;
+        self.accounts.values().any(|account| account.activity >= STEADY_ACTIVITY && account.written >= heavy)
     }
 }
 
@@ -177,6 +185,13 @@ mod tests {
         let found = simulate(&[&|_| 200, &|ms| if ms % 3000 >= 2900 { 900 } else { 0 }]);
         assert_eq!(found[1], (270, Duration::ZERO));
         assert!((450..=560).contains(&(found[0].0 + found[1].0)), "{found:?}");
+    }
+
+    #[test]
+    fn a_writer_that_was_missed_at_the_start_is_throttled_in_its_first_round() {
+        // The steady writer is too light to pay for it.
+        let found = simulate(&[&|ms| if (500..550).contains(&ms) { 2000 } else { 0 }, &|_| 1]);
+        assert!(found[0].0 < 60 && !found[0].1.is_zero(), "{found:?}");
     }
 
     #[test]
