@@ -60,8 +60,9 @@ fn survives_every_transition(fixture: &Fixture, name: &str, load: Load) {
         }
         assert_eq!(places(fixture, name), (to.to_owned(), home.map(str::to_owned)));
     }
-    load.stop().unwrap_or_else(|errors| panic!("{errors}\n{}", fixture.state_logs()));
+    // After a close, the ACK of a loss probe gets an RST, as in Linux. The clients check their closes themselves.
     let seen = watch.stop().expect("a capture");
+    load.stop().unwrap_or_else(|errors| panic!("{errors}\n{}", fixture.state_logs()));
     assert_eq!((seen.frames, seen.lost), (0, 0), "{:x?}", seen.samples);
 }
 

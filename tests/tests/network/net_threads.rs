@@ -108,8 +108,9 @@ fn bytes_are_exact_through_migrations_between_nodes_with_different_numbers() {
     load.must_progress();
     fixture.move_job("echo", "B", "A");
     wait_for_threads(&fixture, "echo", a, a - 1);
-    load.stop().unwrap_or_else(|errors| panic!("{errors}"));
+    // After a close, the ACK of a loss probe gets an RST, as in Linux. The clients check their closes themselves.
     let seen = watch.stop().unwrap();
+    load.stop().unwrap_or_else(|errors| panic!("{errors}"));
     assert_eq!((seen.frames, seen.lost), (0, 0), "{:x?}", seen.samples);
 }
 
