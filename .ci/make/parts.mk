@@ -98,9 +98,10 @@ part-tcp-engines:
 part-random-links:
 	MIGRATIONS=$(or $(LINK_MIGRATIONS),200) NEXTEST_SUCCESS_OUTPUT=final $(SLOW_TESTS)
 
-# The property tests and the file operations get new seeds.
-SEEDED := package(/^(netstack|handoff|codec)$$/) | (kind(lib) - package(daemon*)) | test(/^(simulation|file_operations)::/) \
-	| (package(volumes) & test(random_operations))
+# The property tests and the file operations get new seeds. The test of device numbers has no seed, and fails if another
+# part mounts a file system at the same moment.
+SEEDED := package(/^(netstack|handoff|codec)$$/) | (kind(lib) - package(daemon*) - test(spares_other_roots)) \
+	| test(/^(simulation|file_operations)::/) | (package(volumes) & test(random_operations))
 
 part-simulations:
 	SIMULATOR_WORLDS=$(or $(SOAK_WORLDS),450) SIMULATED_MOVES=$(or $(SOAK_MOVES),36000) CUTS=$(or $(SOAK_CUTS),4500) \
