@@ -100,7 +100,11 @@ entry[7] >> 7";
     nft(&fixture, "A", PARTITION);
     fixture.wait_until("the connection breaks", || fixture.state_logs().contains("reconnecting for missing pages"));
     on_node(&fixture, "A", &["nft", "delete", "table", "inet", "cut"]);
-    assert_eq!(job.run("all(map(is_right, range(PAGES)))"), "True");
+    // In parts, so that only a stall exceeds the timeout of a request, and not the sum of 3,000 faults on a slow machine.
+    for part in 0..24 {
+        let check = format!("all(map(is_right, range(PAGES * {part} // 24, PAGES * {} // 24)))", part + 1);
+        assert_eq!(job.run(&check), "True");
+    }
 
     let output = command.wait_with_output().expect("its output");
     assert!(output.status.success(), "{output:?}\n{}", fixture.state_logs());

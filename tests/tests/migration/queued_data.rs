@@ -22,7 +22,9 @@ fn wait_for_socket_memory(fixture: &Fixture, expected: Range<u64>) {
 
 fn the_pause_copies_little(engine: &str) {
     let fixture = Setup::default().unkind().up();
-    let slow_download = Transfer { download: 0..BYTES, client_reads: Pace::steady(10_000), ..Transfer::default() };
+    // The data that is queued at the start must outlast both migrations. Afterwards, the user-space TCP keeps only 32 KB
+    // for each slow client, and a quarter of that is less than the job's other state in the pause.
+    let slow_download = Transfer { download: 0..BYTES, client_reads: Pace::steady(1000), ..Transfer::default() };
     let unread_upload = Transfer { upload: 0..BYTES, server_reads: Pace::steady(0), ..Transfer::default() };
     for (kind, transfer) in [("slow downloads", slow_download), ("unread uploads", unread_upload)] {
         let streams = Streams::start(&fixture, engine);
