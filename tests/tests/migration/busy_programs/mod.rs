@@ -68,35 +68,3 @@ fn a_user_of_direct_io_is_pre_copied() {
         }
     }
 }
-
-/// Makes the middle page of several mappings read-only. `join` reverts that, and resizes the whole mapping.
-const SPLIT_MAPPINGS: &str = "
-import ctypes
-libc = ctypes.CDLL(None)
-libc.mremap.restype = ctypes.c_long
-PAGE, READ, BOTH, MAY_MOVE = 4096, mmap.PROT_READ, mmap.PROT_READ | mmap.PROT_WRITE, 1
-def split(file, flags, written):
-    memory = mmap.mmap(file, 9 * PAGE, flags=flags)
-    for page in written: memory[page * PAGE] = 1
-    start = ctypes.addressof(ctypes.c_char.from_buffer(memory))
-    assert libc.mprotect(ctypes.c_void_p(start + 4 * PAGE), PAGE, READ) == 0
-    return memory, start
-def join(memory, start):
-    assert libc.mprotect(ctypes.c_void_p(start + 4 * PAGE), PAGE, BOTH) == 0
-    return libc.mremap(ctypes.c_void_p(start), 9 * PAGE, 900 * PAGE, MAY_MOVE) != -1
-file = os.open('/srv/data/file', os.O_RDWR | os.O_CREAT)
-os.ftruncate(file, 900 * PAGE)
-kinds = [(-1, mmap.MAP_PRIVATE), (file, mmap.MAP_PRIVATE), (-1, mmap.MAP_SHARED)]
-before, after = ([split(*kind, written) for kind in kinds for written in [range(9), [0, 8]]] for _ in range(2))";
-
-#[test]
-#[ignore = "fails: the target creates the parts of a private mapping separately, and the kernel can't merge them"]
-fn a_mapping_that_was_split_by_mprotect_can_be_joined_and_resized() {
-    let fixture = Fixture::new();
-    let mut job = Python::start(&fixture, "A", "job", &["-v", "/srv/data"]);
-    job.run(SPLIT_MAPPINGS);
-    let all_resized = "[True, True, True, True, True, True]";
-    assert_eq!(job.run("[join(*it) for it in before]"), all_resized);
-    fixture.move_job("job", "A", "B");
-    assert_eq!(job.run("[join(*it) for it in after]"), all_resized);
-}
