@@ -148,7 +148,7 @@ fn shell() -> Outcome {
     expect(&mut job, "say(b'\\x03')", r"b'^C\r\n$ '")?;
     // SIGWINCH and SIGHUP arrive for real events, and not because of a migration.
     run(&mut job, &["set_size(shell, 44, 88)", "b'resized' in say(b'\\n') or 1/0"])?;
-    // Closing the master wakes a reader before it sends SIGHUP, so a shell at its prompt might exit by itself.
+    // Closing the master wakes a reader before it sends SIGHUP, so a shell at its prompt might exit on EOF.
     run(&mut job, &["say(b'trap - HUP\\n')", "os.write(shell, b'exec sleep 60\\n')"])?;
     run(&mut job, &["wait_for(lambda: open(f'/proc/{pid}/comm').read() == 'sleep\\n')", "os.close(shell)"])?;
     expect(&mut job, "os.waitpid(pid, 0)[1]", "1")?;
