@@ -13,7 +13,7 @@
 //! | `excerpt` | sampling pages for a prediction |
 //! | `areas`, `flags`, `files` | classifying mappings, their flags and their files |
 //! | `shared_objects`, `hugetlb`, `cow` | shared memory, huge pages, and pages shared since a fork |
-//! | `filler`, `placement`, `mapping`, `deferred`, `reopened`, `stubs` | creating and filling the mappings on the target |
+//! | `filler`, `placement`, `mapping`, `splits`, `deferred`, `reopened`, `stubs` | creating and filling the mappings on the target |
 //! | [`postcopy`] | pages that the target fetches after the job has resumed |
 //! | [`vdso`] | locates and describes a kernel's vDSO |
 //!
@@ -56,6 +56,7 @@ mod pte_markers;
 mod reopened;
 mod shared_objects;
 pub mod sink;
+mod splits;
 mod stop;
 mod stubs;
 mod tracker;

@@ -8,6 +8,7 @@ use checkpoint_model::job::REGION_AT;
 use checkpoint_model::ranges::{Span, SpanSet};
 use sys::memory::vm;
 
+use crate::splits::{are_parts, may_have_been_written};
 use crate::stubs::Argument::{self, Value};
 use crate::stubs::Script;
 
@@ -60,6 +61,7 @@ const PR_SET_VMA_ANON_NAME: u64 = 0;
 
 const MADV_NORMAL: u64 = 0;
 const MADV_DONTNEED: u64 = 4;
+const MADV_POPULATE_WRITE: u64 = 23;
 const MADV_GUARD_INSTALL: u64 = 102;
 const MLOCK_ONFAULT: u64 = 1;
 
@@ -117,21 +119,82 @@ pub(crate) fn change(
             script.attempt(number::PKEY_ALLOC, [Value(0); 6]);
         }
     }
+    let mut below: Option<&Area> = None;
     for area in next.areas.iter().filter(|area| !area.is_kernel_provided()) {
-        let whole = SpanSet::from_iter([area.span()]);
-        for same in whole.intersection(&kept).spans() {
-            adjust(before, *same, area, script)?;
+        let same = kept.within(area.span());
+        if !same.is_empty() || !below.is_some_and(|below| maps_same_file(below, area)) {
+            close_file(script)?;
+        }
+        for span in same.spans() {
+            adjust(before, *span, area, script)?;
         }
         let can_grow = matches!(area.backing, Backing::Anonymous | Backing::File { .. });
-        for new in whole.difference(&kept).spans() {
+        for new in SpanSet::from_iter([area.span()]).difference(&same).spans() {
             if can_grow && new.start > area.start {
                 grow(area, *new, script)?;
+            } else if let Some(below) =
+                below.filter(|below| new.start == area.start && must_split_off(below, area, script))
+            {
+                split_off(below, &area.part(*new), script)?;
             } else {
                 map(&area.part(*new), objects, script)?;
             }
         }
+        if !same.is_empty() {
+            close_file(script)?;
+        }
+        below = Some(area);
+    }
+    close_file(script)
+}
+
+fn maps_same_file(one: &Area, other: &Area) -> bool {
+    matches!(
+        (&one.backing, &other.backing),
+        (Backing::File { path, writable, .. }, Backing::File { path: path2, writable: writable2, .. })
+            if (path, writable) == (path2, writable2)
+    )
+}
+
+/// Closes the file that [`map`] has left open for the following areas.
+fn close_file(script: &mut Script<'_>) -> io::Result<()> {
+    script.begin(1, 0)?;
+    if let Some(descriptor) = script.open_file.take() {
+        script.attempt(number::CLOSE, [descriptor, Value(0), Value(0), Value(0), Value(0), Value(0)]);
     }
     Ok(())
+}
+
+/// Whether a new area could merge with the one below it only if it is created from that one: see [`crate::splits`].
+fn must_split_off(below: &Area, area: &Area, script: &Script<'_>) -> bool {
+    // Strict overcommit ignores MAP_NORESERVE, so a reservation would inherit the accounting of writable memory.
+    let is_reservation = area.flags.contains(AreaFlags::NO_RESERVE) && !area.protection.contains(Protection::WRITE);
+    are_parts(below, area)
+        && (may_have_been_written(area) || script.open_file.is_none())
+        && !(is_reservation && vm::is_overcommit_strict())
+}
+
+/// Creates an area by extending the one below it.
+fn split_off(below: &Area, area: &Area, script: &mut Script<'_>) -> io::Result<()> {
+    grow(area, area.span(), script)?;
+    convert(below, area.span(), area, script)?;
+    // A reservation has no `anon_vma` to pass on.
+    if area.flags.contains(AreaFlags::NO_RESERVE)
+        && area.protection.difference(below.protection).contains(Protection::WRITE)
+    {
+        script.begin(2, 0)?;
+        create_anon_vma(area.span(), script);
+    }
+    Ok(())
+}
+
+/// Creates a private page in a new writable mapping, and drops it again.
+fn create_anon_vma(span: Span, script: &mut Script<'_>) {
+    // This fails beyond the end of a file.
+    let arguments = [Value(span.start), Value(crate::PAGE), Value(MADV_POPULATE_WRITE), Value(0), Value(0), Value(0)];
+    script.attempt(number::MADVISE, arguments);
+    // The page may have been a transparent huge page.
+    advise_now(span, MADV_DONTNEED, format!("drop pages {:x}-{:x}", span.start, span.end), script);
 }
 
 /// Extends the mapping that ends where `new` starts. The kernel doesn't merge a second mapping with it if the file was
@@ -183,7 +246,7 @@ fn map(area: &Area, objects: &dyn ObjectFiles, script: &mut Script<'_>) -> io::R
         Backing::File { path, .. } => path.len() + 1,
         _ => 0,
     };
-    script.begin(5 + ADVICE.len(), path_length + area.name.len() + 1)?;
+    script.begin(7 + ADVICE.len(), path_length + area.name.len() + 1)?;
     let mut flags = MAP_FIXED_NOREPLACE | if area.shared { MAP_SHARED } else { MAP_PRIVATE };
     for (flag, value) in [(AreaFlags::GROWS_DOWN, MAP_GROWSDOWN), (AreaFlags::NO_RESERVE, MAP_NORESERVE)] {
         if area.flags.contains(flag) {
@@ -204,13 +267,13 @@ fn map(area: &Area, objects: &dyn ObjectFiles, script: &mut Script<'_>) -> io::R
             flags |= MAP_ANONYMOUS | MAP_HUGETLB | u64::from(page_size.trailing_zeros()) << MAP_HUGE_SHIFT;
         }
         Backing::File { path, offset, writable, .. } => {
-            let mode = if *writable { O_RDWR } else { 0 } | O_CLOEXEC;
-            let name = script.string(path);
-            let arguments = [Value(AT_FDCWD), name, Value(mode), Value(0), Value(0), Value(0)];
-            let what = format!("open {} for a mapping", String::from_utf8_lossy(path));
-            descriptor = script.call(number::OPENAT, arguments, what);
+            descriptor = script.open_file.unwrap_or_else(|| {
+                let mode = if *writable { O_RDWR } else { 0 } | O_CLOEXEC;
+                let arguments = [Value(AT_FDCWD), script.string(path), Value(mode), Value(0), Value(0), Value(0)];
+                script.call(number::OPENAT, arguments, format!("open {} for a mapping", String::from_utf8_lossy(path)))
+            });
+            script.open_file = Some(descriptor);
             file_offset = *offset;
-            closes = true;
         }
         Backing::Object { id, offset, writable } if objects.segment(*id).is_some() => {
             segment = objects.segment(*id).map(|segment| (segment, *offset, *writable));
@@ -243,9 +306,6 @@ fn map(area: &Area, objects: &dyn ObjectFiles, script: &mut Script<'_>) -> io::R
         Value(file_offset),
     ];
     script.call_expecting(number::MMAP, arguments, area.start, format!("map {area}"));
-    if first != area.protection || area.key != 0 {
-        protect(area.span(), area.protection, area, false, script);
-    }
     if closes {
         script.attempt(number::CLOSE, [descriptor, Value(0), Value(0), Value(0), Value(0), Value(0)]);
     }
@@ -256,6 +316,13 @@ fn map(area: &Area, objects: &dyn ObjectFiles, script: &mut Script<'_>) -> io::R
         if area.flags.contains(flag) {
             advise_now(area.span(), set, format!("set {flag:?} of {area}"), script);
         }
+    }
+    // The mapping has its flags by now, so it has merged with a part of the area that is kept above it.
+    if may_have_been_written(area) && first.contains(Protection::WRITE) {
+        create_anon_vma(area.span(), script);
+    }
+    if first != area.protection || area.key != 0 {
+        protect(area.span(), area.protection, area, false, script);
     }
     Ok(())
 }
@@ -298,31 +365,35 @@ fn attach(area: &Area, (segment, size): (i32, u64), offset: u64, writable: bool,
 
 /// Updates the protection, name and flags of a range that stays mapped.
 fn adjust(before: &ProcessLayout, span: Span, area: &Area, script: &mut Script<'_>) -> io::Result<()> {
-    let overlapping = before.areas.iter().filter(|old| old.end > span.start && old.start < span.end);
-    for (old, part) in overlapping.filter_map(|old| Some((old, old.span().overlap(span)?))) {
-        script.begin(5 + 2 * ADVICE.len(), area.name.len() + 1)?;
-        // Making the range writable temporarily turns on overcommit accounting.
-        let is_counted = |area: &Area| area.flags.contains(AreaFlags::ACCOUNTED) && !area.shared;
-        let counts = is_counted(area) && !is_counted(old) && !area.protection.contains(Protection::WRITE);
-        if counts {
-            protect(part, area.protection | Protection::WRITE, area, old.key != 0, script);
+    let first = before.areas.partition_point(|old| old.end <= span.start);
+    let mut overlapping = before.areas[first..].iter().map_while(|old| Some((old, old.span().overlap(span)?)));
+    overlapping.try_for_each(|(old, part)| convert(old, part, area, script))
+}
+
+/// Changes the protection, name and flags of `part` from those of `old` to those of `area`.
+fn convert(old: &Area, part: Span, area: &Area, script: &mut Script<'_>) -> io::Result<()> {
+    script.begin(5 + 2 * ADVICE.len(), area.name.len() + 1)?;
+    // Making the range writable temporarily turns on overcommit accounting.
+    let is_counted = |area: &Area| area.flags.contains(AreaFlags::ACCOUNTED) && !area.shared;
+    let counts = is_counted(area) && !is_counted(old) && !area.protection.contains(Protection::WRITE);
+    if counts {
+        protect(part, area.protection | Protection::WRITE, area, old.key != 0, script);
+    }
+    if old.protection != area.protection || old.key != area.key || counts {
+        protect(part, area.protection, area, old.key != 0, script);
+    }
+    if old.name != area.name {
+        set_name(part, &area.name, script);
+    }
+    // Clear flags first, because MADV_NORMAL clears more than one.
+    for (flag, _, clear) in ADVICE {
+        if let (true, Some(clear)) = (old.flags.contains(flag) && !area.flags.contains(flag), clear) {
+            advise_now(part, clear, format!("clear {flag:?} of {area}"), script);
         }
-        if old.protection != area.protection || old.key != area.key || counts {
-            protect(part, area.protection, area, old.key != 0, script);
-        }
-        if old.name != area.name {
-            set_name(part, &area.name, script);
-        }
-        // Clear flags first, because MADV_NORMAL clears more than one.
-        for (flag, _, clear) in ADVICE {
-            if let (true, Some(clear)) = (old.flags.contains(flag) && !area.flags.contains(flag), clear) {
-                advise_now(part, clear, format!("clear {flag:?} of {area}"), script);
-            }
-        }
-        for (flag, set, _) in ADVICE {
-            if area.flags.contains(flag) && !old.flags.contains(flag) {
-                advise_now(part, set, format!("set {flag:?} of {area}"), script);
-            }
+    }
+    for (flag, set, _) in ADVICE {
+        if area.flags.contains(flag) && !old.flags.contains(flag) {
+            advise_now(part, set, format!("set {flag:?} of {area}"), script);
         }
     }
     Ok(())

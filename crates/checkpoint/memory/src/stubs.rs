@@ -75,11 +75,13 @@ pub(crate) struct Script<'a> {
     process: u32,
     batch: Batch,
     checks: Vec<Check>,
+    /// A descriptor that calls of later batches may use too.
+    pub open_file: Option<Argument>,
 }
 
 impl<'a> Script<'a> {
     pub fn new(stubs: &'a mut dyn Stubs, process: u32) -> Script<'a> {
-        Script { stubs, process, batch: Batch::default(), checks: Vec::new() }
+        Script { stubs, process, batch: Batch::default(), checks: Vec::new(), open_file: None }
     }
 
     /// Ensures that a group of dependent calls fits into the current batch, by running the batch if necessary.
@@ -140,6 +142,9 @@ impl<'a> Script<'a> {
         }
         if results.len() < self.checks.len() {
             return Err(io::Error::other(format!("process {}: its stub didn't complete the batch", self.process)));
+        }
+        if let Some(Argument::Result(call)) = self.open_file {
+            self.open_file = Some(Argument::Value(results[call].cast_unsigned()));
         }
         self.batch = Batch::default();
         self.checks.clear();

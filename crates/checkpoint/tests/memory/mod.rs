@@ -4,6 +4,7 @@ mod dirty_pages;
 mod puppet;
 mod resized_files;
 mod shared_memory;
+mod split_mappings;
 mod support;
 
 use std::fs;

@@ -109,7 +109,7 @@ impl Migration {
     }
 
     /// Freezes the program, sends the rest, and compares the memory on both sides.
-    pub fn finish(mut self) -> RoundStats {
+    pub fn finish(&mut self) -> RoundStats {
         self.source.group.freeze();
         let (_, stats) = self.tracker.finish(&processes(&self.source.group), &mut self.target).unwrap();
         self.target.filler.finish(&mut self.target.stubs).unwrap();

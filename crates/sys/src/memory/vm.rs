@@ -127,6 +127,12 @@ impl Memory {
     }
 }
 
+/// Whether `vm.overcommit_memory` is 2, so that all private writable memory counts against the commit limit.
+#[doc(hidden)]
+pub fn is_overcommit_strict() -> bool {
+    std::fs::read("/proc/sys/vm/overcommit_memory").is_ok_and(|mode| mode.starts_with(b"2"))
+}
+
 /// Whether the kernel supports MAP_DROPPABLE (Linux 6.11).
 pub fn has_droppable_memory() -> bool {
     const MAP_DROPPABLE: libc::c_int = 0x08;

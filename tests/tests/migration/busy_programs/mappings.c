@@ -34,8 +34,10 @@ static void step(void) {
     } else if (action == 1 && index != SHARED) {
         CHECK(!madvise(area->start + page * PAGE, PAGE, MADV_DONTNEED));
         area->expected[page] = 0;
-    } else if (action == 2) {
+    } else if (action >= 2 && action < 8) {
         CHECK(!mprotect(area->start + page * PAGE, PAGE, PROT_READ));
+        // Let the pause often find the mapping split.
+        usleep(300);
         CHECK(!mprotect(area->start + page * PAGE, PAGE, BOTH));
     } else {
         area->start = mremap(area->start, area->pages * PAGE, pages * PAGE, MREMAP_MAYMOVE);

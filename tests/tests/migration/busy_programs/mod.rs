@@ -68,3 +68,58 @@ fn a_user_of_direct_io_is_pre_copied() {
         }
     }
 }
+
+/// Makes the middle page of several mappings read-only. `join` reverts that, and resizes the whole mapping.
+const SPLIT_MAPPINGS: &str = "
+import ctypes
+libc = ctypes.CDLL(None)
+libc.mremap.restype = ctypes.c_long
+PAGE, READ, BOTH, MAY_MOVE = 4096, mmap.PROT_READ, mmap.PROT_READ | mmap.PROT_WRITE, 1
+def split(file, flags, written):
+    memory = mmap.mmap(file, 9 * PAGE, flags=flags)
+    for page in written: memory[page * PAGE] = 1
+    start = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+    assert libc.mprotect(ctypes.c_void_p(start + 4 * PAGE), PAGE, READ) == 0
+    return memory, start
+def join(memory, start):
+    assert libc.mprotect(ctypes.c_void_p(start + 4 * PAGE), PAGE, BOTH) == 0
+    return libc.mremap(ctypes.c_void_p(start), 9 * PAGE, 900 * PAGE, MAY_MOVE) != -1
+file = os.open('/srv/data/file', os.O_RDWR | os.O_CREAT)
+os.ftruncate(file, 900 * PAGE)
+kinds = [(-1, mmap.MAP_PRIVATE), (file, mmap.MAP_PRIVATE), (-1, mmap.MAP_SHARED)]
+before, first, second = ([split(*kind, written) for kind in kinds for written in [range(9), [0, 8]]] for _ in range(3))";
+
+#[test]
+fn a_mapping_that_was_split_by_mprotect_can_be_joined_and_resized() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &["-v", "/srv/data"]);
+    job.run(SPLIT_MAPPINGS);
+    let all_resized = "[True, True, True, True, True, True]";
+    assert_eq!(job.run("[join(*it) for it in before]"), all_resized);
+    fixture.move_job("job", "A", "B");
+    assert_eq!(job.run("[join(*it) for it in first]"), all_resized);
+    fixture.move_job("job", "B", "A");
+    assert_eq!(job.run("[join(*it) for it in second]"), all_resized);
+}
+
+/// The target forks the child from its parent, because they share much memory.
+#[test]
+fn a_child_can_resize_a_mapping_that_only_its_parent_has_split() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &["-v", "/srv/data"]);
+    job.run(SPLIT_MAPPINGS);
+    job.run(
+        "
+shared = os.urandom(32 << 20)
+def protect(protection):
+    for _, start in first: assert libc.mprotect(ctypes.c_void_p(start + 4 * PAGE), PAGE, protection) == 0
+protect(BOTH)
+wait, resume = os.pipe()
+if os.fork() == 0:
+    os.read(wait, 1)
+    os._exit([join(*it) for it in first].count(False))
+protect(READ)",
+    );
+    fixture.move_job("job", "A", "B");
+    assert_eq!(job.run("os.write(resume, b'.') and os.waitstatus_to_exitcode(os.wait()[1])"), "0");
+}

@@ -180,7 +180,7 @@ impl AddressSpace {
     pub fn begin_as(&mut self, parent: &AddressSpace, is_frozen: bool) -> io::Result<Parent> {
         self.layout.begins_as_parent = true;
         self.sent = cow::inherited(&parent.layout, &parent.sent, &self.layout);
-        self.seams.clone_from(&parent.seams);
+        self.inherit_seams(parent);
         let kept = self.avoid_seams(&parent.layout.forked().kept(&self.layout));
         self.sent = self.sent.intersection(&kept);
         let sent = self.sent.difference(&parent.zeros.union(&parent.unread).union(&parent.postponed));
@@ -286,8 +286,8 @@ impl AddressSpace {
     }
 
     fn assume_details(&mut self, mappings: &[Mapping]) {
-        let unknown = mappings.iter().filter(|mapping| !self.details.contains_key(mapping));
-        let assumptions: Vec<DetailedMapping> = unknown.map(|mapping| assume(mapping, &self.details)).collect();
+        let unknown = (0..mappings.len()).filter(|index| !self.details.contains_key(&mappings[*index]));
+        let assumptions: Vec<DetailedMapping> = unknown.map(|index| assume(mappings, index, &self.details)).collect();
         self.details.extend(assumptions.into_iter().map(|detailed| (detailed.mapping.clone(), detailed)));
     }
 
@@ -372,6 +372,7 @@ impl AddressSpace {
         let kept = self.layout.kept(&next);
         (self.mappings, self.layout) = (areas, next);
         let kept = self.avoid_seams(&kept);
+        let kept = self.avoid_seams_between_parts(&kept);
         let (sent, zeros) = (self.sent.intersection(&kept), self.zeros.intersection(&kept));
         let loses = sent != self.sent;
         (self.sent, self.zeros) = (sent, zeros);
@@ -443,9 +444,10 @@ fn has_same_details(one: &DetailedMapping, other: &DetailedMapping) -> bool {
         && one.flags.iter().filter(is_own).eq(other.flags.iter().filter(is_own))
 }
 
-/// Guesses the smaps entry of a mapping that isn't cached. It copies the flags of an overlapping cached mapping of the
-/// same file, which is usually the same mapping resized. Otherwise it derives them from the name and permissions alone.
-fn assume(mapping: &Mapping, known: &HashMap<Mapping, DetailedMapping>) -> DetailedMapping {
+/// Guesses the smaps entry of the mapping at `index`, which isn't cached. It copies the flags of an overlapping cached
+/// mapping of the same file, which is usually the same mapping resized. Otherwise it derives them from the list alone.
+fn assume(mappings: &[Mapping], index: usize, known: &HashMap<Mapping, DetailedMapping>) -> DetailedMapping {
+    let mapping = &mappings[index];
     let before = known.values().find(|before| {
         let old = &before.mapping;
         old.start < mapping.end
@@ -466,8 +468,26 @@ fn assume(mapping: &Mapping, known: &HashMap<Mapping, DetailedMapping>) -> Detai
     }
     if mapping.write {
         assumed.flags.extend([*b"ac", *b"mw"]);
+    } else if (before.is_none() || mapping.read) && may_be_split_from_writable(mappings, index) {
+        assumed.flags.push(*b"ac");
     }
     assumed
+}
+
+/// Whether mprotect(2) may have split the mapping at `index` from private writable memory, whose accounting it keeps.
+fn may_be_split_from_writable(mappings: &[Mapping], index: usize) -> bool {
+    /// Larger mappings are more likely reservations of address space, for which accounting could fail.
+    const MAX_BYTES: u64 = 16 << 20;
+    let mapping = &mappings[index];
+    let is_source = |other: &Mapping| {
+        (other.end == mapping.start || other.start == mapping.end)
+            && other.write
+            && (other.device, other.inode, other.shared) == (mapping.device, mapping.inode, false)
+    };
+    !mapping.shared
+        && !mapping.execute
+        && mapping.end - mapping.start <= MAX_BYTES
+        && mappings[index.saturating_sub(1)..].iter().take(3).any(is_source)
 }
 
 #[cfg(test)]

@@ -3,52 +3,97 @@
 //! When a layout closes the gap between two areas that the target has filled separately, the kernel can't merge them. A
 //! *seam* remains at the start of the upper one. If a mapping of the source extends across a seam, the target must unmap
 //! the part above it and extend the part below. An additional layout with a *hole* makes it do so.
+//!
+//! A seam can also lie between the parts of a [split mapping](crate::splits), which the program may join after the
+//! migration.
 
-use checkpoint_model::image::layout::{Area, AreaFlags, ProcessLayout};
+use checkpoint_model::image::layout::{Area, AreaFlags, ProcessLayout, Protection};
 use checkpoint_model::ranges::{Span, SpanSet};
-use sys::memory::pagemap::{Category, Query};
+use sys::memory::pagemap::{Category, Pagemap, Query};
 
 use super::{AddressSpace, is_anonymous};
+use crate::splits::are_parts;
 
 /// More than this isn't sent again if the target's copy is still valid. The program has then filled a gap with a
 /// separate mmap(2), and can't rely on a single mapping.
 const RESENT_MAX_BYTES: u64 = 64 << 20;
+/// The same for a seam between the parts of a split mapping, and the most parts that the target creates again.
+const RESENT_PARTS_MAX_BYTES: u64 = 8 << 20;
+const RESENT_MAX_PARTS: usize = 64;
 
 impl AddressSpace {
     /// Plans the holes for the current layout. `kept` are the addresses that the target would keep of its last one.
     /// Returns them without the holes.
     pub(super) fn avoid_seams(&mut self, kept: &SpanSet) -> SpanSet {
         self.note_seams(kept);
-        let clean = Query {
-            inverted: Category::WRITTEN,
-            all_of: Category::WRITTEN | Category::PRESENT,
-            require_tracked: true,
-            ..Query::default()
-        };
         let mut holes = SpanSet::new();
         for mapping in &self.mappings {
             let Some(&start) = self.seams.range(mapping.start + 1..mapping.end).next() else { continue };
             let above = Span { start, end: mapping.end };
-            if self.sent.within(above).length() <= RESENT_MAX_BYTES
-                || !matches!(self.pagemap.find(start, above.end, &clean), Ok(Some(_)))
+            if self.sent.within(above).length() <= RESENT_MAX_BYTES || !has_clean_page(&mut self.pagemap, above) {
+                holes.push(above);
+            }
+        }
+        self.plan_holes(&holes, kept)
+    }
+
+    /// Does the same for the seams between the parts of a split mapping. All parts above the seam become one hole.
+    ///
+    /// Unrelated neighbors look like such parts too, so a hole must be cheap.
+    pub(super) fn avoid_seams_between_parts(&mut self, kept: &SpanSet) -> SpanSet {
+        let is_soft_dirty = self.uses_soft_dirty();
+        let mut holes = SpanSet::new();
+        // The kernel has a reason to keep apart two mappings that don't differ.
+        let differ = |one: &Area, other: &Area| {
+            (one.protection, one.flags, &one.name, one.key) != (other.protection, other.flags, &other.name, other.key)
+        };
+        for parts in self.mappings.chunk_by(|lower, upper| are_parts(lower, upper) && differ(lower, upper)) {
+            let Some(seam) = (1..parts.len()).find(|index| self.seams.contains(&parts[*index].start)) else { continue };
+            let parts = &parts[seam..];
+            let above = Span { start: parts[0].start, end: parts[parts.len() - 1].end };
+            if parts.len() <= RESENT_MAX_PARTS
+                && (self.sent.within(above).length() <= RESENT_PARTS_MAX_BYTES
+                    || !(is_soft_dirty || parts.iter().any(|part| has_clean_page(&mut self.pagemap, part.span()))))
             {
                 holes.push(above);
             }
         }
-        self.holes = self.holes.union(&holes);
-        let kept = kept.difference(&holes);
+        self.plan_holes(&holes, kept)
+    }
+
+    /// Notes the seams of a fork of `parent`. Each of its mappings gets an `anon_vma` of its own, so none can merge.
+    pub(super) fn inherit_seams(&mut self, parent: &AddressSpace) {
+        self.seams.clone_from(&parent.seams);
+        let splits = parent.layout.areas.windows(2).filter(|pair| are_parts(&pair[0], &pair[1]));
+        let is_joined = |at: &u64| self.layout.area_at(*at).is_some_and(|own| own.start < *at && own.has_own_pages());
+        self.seams.extend(splits.map(|pair| pair[1].start).filter(is_joined));
+    }
+
+    fn plan_holes(&mut self, holes: &SpanSet, kept: &SpanSet) -> SpanSet {
+        if holes.is_empty() {
+            return kept.clone();
+        }
+        self.holes = self.holes.union(holes);
+        let kept = kept.difference(holes);
         self.note_seams(&kept);
+        // The target creates what lies above a hole before it fills the hole.
+        self.seams.extend(self.holes.spans().iter().map(|hole| hole.end));
         kept
     }
 
     fn note_seams(&mut self, kept: &SpanSet) {
         self.seams.retain(|seam| kept.contains(*seam) && kept.contains(seam - 1));
         let is_plain = |area: &&Area| is_anonymous(area) && !area.flags.contains(AreaFlags::GROWS_DOWN);
+        let mut below: Option<&Area> = None;
         for area in self.layout.areas.iter().filter(is_plain) {
-            // A new mapping merges with the lowest part, unless that was inherited by a fork.
-            let merged = usize::from(!self.layout.begins_as_parent);
-            let parts = kept.within(area.span());
-            self.seams.extend(parts.spans().iter().skip(merged).map(|part| part.start).filter(|at| *at > area.start));
+            let is_part = below.is_some_and(|below| are_parts(below, area));
+            // A new writable mapping merges with the lowest kept span, unless that was inherited by a fork.
+            let is_writable = area.protection.contains(Protection::WRITE) && area.key == 0;
+            let merges = is_writable && !is_part && !self.layout.begins_as_parent;
+            let same = kept.within(area.span());
+            let starts = same.spans().iter().skip(merges.into()).map(|span| span.start);
+            self.seams.extend(starts.filter(|at| *at > area.start || (is_part && !kept.contains(at - 1))));
+            below = Some(area);
         }
     }
 
@@ -65,4 +110,15 @@ impl AddressSpace {
             layout.areas.extend(rest.spans().iter().map(|span| area.part(*span)));
         }
     }
+}
+
+/// Whether the target's copy of a page in `span` is still valid.
+fn has_clean_page(pagemap: &mut Pagemap, span: Span) -> bool {
+    let clean = Query {
+        inverted: Category::WRITTEN,
+        all_of: Category::WRITTEN | Category::PRESENT,
+        require_tracked: true,
+        ..Query::default()
+    };
+    matches!(pagemap.find(span.start, span.end, &clean), Ok(Some(_)))
 }
