@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use api::{IdleRequest, request};
 use lab::{Disks, Spec, Storage};
 use tests::counter::Counter;
 use tests::fixture::text;
@@ -159,4 +160,31 @@ fn members_stop_in_order_and_the_last_one_gives_a_backup() {
     let in_replica = format!("[ \"$(readlink $process/cwd)\" != {} ]", replica.display());
     fixture.sh("C", &format!("for process in /proc/[0-9]*; do {in_replica} || kill -KILL ${{process#/proc/}}; done"));
     assert_eq!(backup(&fixture).expect("a backup after a restart"), before);
+}
+
+/// The new replica's node still asks the old one's for the list of replicas, and must go on to another node.
+#[test]
+#[ignore = "slow: waits until etcd takes each new member"]
+fn a_node_that_takes_over_a_replica_learns_that_the_old_one_has_left() {
+    const NODES: [&str; 4] = ["A", "B", "C", "D"];
+    let fixture = lab(NODES.len(), ":", Disks::Separate.into());
+    let socket = |node: &str| fixture.lab.names().state(node).join("control.sock");
+    let voters = |node: &str| {
+        let listed = lab::call(&socket(node), &request::Nodes::new()).expect("it responds").nodes;
+        Vec::from_iter(listed.into_iter().filter(|it| it.directory).map(|it| it.name))
+    };
+    NODES.iter().for_each(|node| wait_for_replicas(&fixture, node, 3));
+    for turn in 0..3 {
+        let before = voters("A");
+        let heir = NODES.into_iter().find(|node| !before.iter().any(|it| it == node)).expect("one has no replica");
+        let from = &before[turn];
+        let after = Vec::from_iter(NODES.into_iter().filter(|node| node != from));
+        let step = request::Idle::new(IdleRequest::MoveReplica { from: from.clone(), to: vec![heir.to_owned()] });
+        let deadline = Instant::now() + TIMEOUT;
+        while NODES.iter().any(|node| voters(node) != after) {
+            let result = lab::call(&socket(heir), &step);
+            assert!(Instant::now() < deadline, "from {from} to {heir}: {result:?}, {:?}", NODES.map(voters));
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
 }

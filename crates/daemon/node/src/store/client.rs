@@ -197,7 +197,8 @@ impl ClusterStore for StoreClient {
     }
 }
 
-/// A client of a store that other daemons serve. Any one of them can handle a request.
+/// A client of a store that other daemons serve. Any one of them can handle a request. One whose replica has moved or
+/// doesn't run responds with [`StoreError::Moved`], and is skipped like one that is unreachable.
 #[derive(Debug)]
 pub struct Remote {
     servers: Vec<SocketAddr>,
@@ -205,7 +206,7 @@ pub struct Remote {
     peers: Arc<Peers>,
 }
 
-/// Index of the server that the next request tries first. It advances past servers that don't respond.
+/// Index of the server that the next request tries first. It advances past servers that can't handle a request.
 static FIRST_SERVER: AtomicUsize = AtomicUsize::new(0);
 
 impl Remote {
@@ -231,8 +232,8 @@ impl Remote {
         for (index, server) in self.in_turn() {
             let response = self.peers.exchange::<StoreReply>(server, &request, limit).await;
             last = match response.map_err(convert).and_then(|reply| reply) {
-                Err(error @ StoreError::Unreachable(_)) => error,
-                Err(error @ StoreError::Unknown(_)) if !once => error,
+                Err(error @ (StoreError::Unreachable(_) | StoreError::Moved(_))) => more_useful(last, error),
+                Err(error @ StoreError::Unknown(_)) if !once => more_useful(last, error),
                 response => {
                     let lost = matches!(response, Err(StoreError::Unknown(_)));
                     FIRST_SERVER.store(index + usize::from(lost), Ordering::Relaxed);
@@ -273,6 +274,11 @@ impl Remote {
         });
         Ok(Watch(receiver))
     }
+}
+
+/// The error to report if no server handles a request. The caller can follow [`StoreError::Moved`].
+fn more_useful(earlier: StoreError, later: StoreError) -> StoreError {
+    if matches!(earlier, StoreError::Moved(_)) { earlier } else { later }
 }
 
 fn convert(error: PeerError) -> StoreError {
@@ -321,7 +327,7 @@ impl ClusterStore for Remote {
             let mut last = StoreError::Unreachable("no node serves it".into());
             for (_, server) in self.in_turn() {
                 last = match self.watch_at(server, prefix, after).await {
-                    Err(error @ StoreError::Unreachable(_)) => error,
+                    Err(error @ (StoreError::Unreachable(_) | StoreError::Moved(_))) => more_useful(last, error),
                     watch => return watch,
                 };
             }
