@@ -9,6 +9,7 @@ use api::{IdleRequest, request};
 use lab::{Disks, Spec, Storage};
 use tests::counter::Counter;
 use tests::fixture::text;
+use tests::wait::eventually;
 use tests::{Fixture, Setup};
 
 /// An etcd takes a new member only after the others have been connected for a while.
@@ -162,29 +163,83 @@ fn members_stop_in_order_and_the_last_one_gives_a_backup() {
     assert_eq!(backup(&fixture).expect("a backup after a restart"), before);
 }
 
+/// The nodes with a voting replica, as one node sees them.
+fn voters(fixture: &Fixture, node: &str) -> Vec<String> {
+    let listed = lab::call(&fixture.lab.control(node), &request::Nodes::new()).expect("it responds").nodes;
+    listed.into_iter().filter(|it| it.directory).map(|it| it.name).collect()
+}
+
+/// The request for the next step in moving a replica.
+fn move_replica(from: &str, heir: &str) -> request::Idle {
+    request::Idle::new(IdleRequest::MoveReplica { from: from.to_owned(), to: vec![heir.to_owned()] })
+}
+
 /// The new replica's node still asks the old one's for the list of replicas, and must go on to another node.
 #[test]
 #[ignore = "slow: waits until etcd takes each new member"]
 fn a_node_that_takes_over_a_replica_learns_that_the_old_one_has_left() {
     const NODES: [&str; 4] = ["A", "B", "C", "D"];
     let fixture = lab(NODES.len(), ":", Disks::Separate.into());
-    let socket = |node: &str| fixture.lab.names().state(node).join("control.sock");
-    let voters = |node: &str| {
-        let listed = lab::call(&socket(node), &request::Nodes::new()).expect("it responds").nodes;
-        Vec::from_iter(listed.into_iter().filter(|it| it.directory).map(|it| it.name))
-    };
+    let voters = |node: &str| voters(&fixture, node);
     NODES.iter().for_each(|node| wait_for_replicas(&fixture, node, 3));
     for turn in 0..3 {
         let before = voters("A");
         let heir = NODES.into_iter().find(|node| !before.iter().any(|it| it == node)).expect("one has no replica");
         let from = &before[turn];
         let after = Vec::from_iter(NODES.into_iter().filter(|node| node != from));
-        let step = request::Idle::new(IdleRequest::MoveReplica { from: from.clone(), to: vec![heir.to_owned()] });
+        let step = move_replica(from, heir);
         let deadline = Instant::now() + TIMEOUT;
         while NODES.iter().any(|node| voters(node) != after) {
-            let result = lab::call(&socket(heir), &step);
+            let result = lab::call(&fixture.lab.control(heir), &step);
             assert!(Instant::now() < deadline, "from {from} to {heir}: {result:?}, {:?}", NODES.map(voters));
             std::thread::sleep(Duration::from_millis(100));
         }
     }
+}
+
+/// Moves a replica, and returns as soon as its old node is no longer listed.
+fn hand_over(fixture: &Fixture, from: &str, heir: &str) {
+    let step = || lab::call(&fixture.lab.control(from), &move_replica(from, heir));
+    step().expect("the heir is listed");
+    [from, heir].iter().for_each(|node| wait_for_replicas(fixture, node, 4));
+    step().expect("the old node is no longer listed");
+}
+
+/// The other nodes refuse the old member, so etcd never tells it that it was removed.
+#[test]
+#[ignore = "slow: waits until etcd takes each new member"]
+fn a_node_that_fails_right_after_handing_over_its_replica_joins_again() {
+    const NODES: [&str; 7] = ["A", "B", "C", "D", "E", "F", "G"];
+    let mut fixture = lab(NODES.len(), ":", Disks::Separate.into());
+    let settle = |fixture: &Fixture, down: &str| {
+        NODES.iter().filter(|node| **node != down).for_each(|node| wait_for_replicas(fixture, node, 3));
+    };
+    let fail = |fixture: &mut Fixture, node: &str, heir: &str| {
+        hand_over(fixture, node, heir);
+        fixture.lab.kill_daemon(node).expect("it was running");
+        settle(fixture, node);
+    };
+    let rejoin = |fixture: &mut Fixture, node: &str| {
+        fixture.rejoin(node);
+        let state = fixture.lab.names().state(node);
+        eventually(|| match ["replica", "identity/authority.pem"].iter().find(|file| state.join(file).exists()) {
+            Some(file) => Err(format!("node {node} still has {file}\n{}", fixture.state_logs())),
+            None => Ok(()),
+        });
+    };
+    settle(&fixture, "");
+    let first = voters(&fixture, "A");
+    let (old, spare): (Vec<&str>, Vec<&str>) = NODES[1..].iter().partition(|node| first.iter().any(|it| it == *node));
+
+    // Node A begins with the replicas that it has saved, and none of them is left.
+    fail(&mut fixture, "A", spare[0]);
+    for (from, heir) in [(old[0], spare[1]), (old[1], spare[2]), (spare[0], spare[3])] {
+        hand_over(&fixture, from, heir);
+        settle(&fixture, "A");
+    }
+    rejoin(&mut fixture, "A");
+
+    // Another node gets the current replicas from the node that `--join` names.
+    fail(&mut fixture, spare[1], old[0]);
+    rejoin(&mut fixture, spare[1]);
 }

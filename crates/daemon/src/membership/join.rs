@@ -64,6 +64,7 @@ pub async fn join(node: &Arc<MembershipContext>, mode: JoinMode, etcd: Option<Et
         node.store.last_restore().set(saved.restored.clone(), None);
     }
     node.tasks.spawn_loop("etcd member", replicas::supervise(Arc::clone(node)));
+    node.tasks.spawn_loop("replica removal", replicas::watch_for_removal(Arc::clone(node)));
     let replicated = saved.as_ref().and_then(|saved| saved.etcd.as_ref()?.nodes());
     let has_taken_over = saved.as_ref().is_some_and(|saved| saved.directory == node.peer && saved.etcd.is_none())
         && node.paths.store_file().exists();

@@ -11,14 +11,15 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use api::{ApiError, ErrorKind, unix_ms};
 use cluster_addr::records::{decode, encode};
-use cluster_addr::store::etcd::{self, Etcd};
-use cluster_addr::store::{ClusterStore, Expect, Outcome, Revision, Transaction};
+use cluster_addr::store::etcd::{self, Etcd, EtcdLocation};
+use cluster_addr::store::{ClusterStore, Expect, Outcome, Revision, StoreError, Transaction, Versioned};
 use daemon_node::node::Node;
 use daemon_node::node::cluster_file::save_cluster_file;
 use daemon_node::peer::{Peers, request};
@@ -78,6 +79,51 @@ pub async fn supervise(node: Arc<Node>) -> Infallible {
     }
 }
 
+/// Deletes the data of a member that was removed while this node was down or cut off. Never returns.
+///
+/// The other nodes refuse such a member, so etcd can't tell it. They also refuse the direct connections that this node
+/// uses while its member runs. This must therefore start before the node joins its cluster, too.
+#[boxed]
+pub async fn watch_for_removal(node: Arc<Node>) -> Infallible {
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        if node.store.is_unreachable()
+            && node.store.etcd_member().has_data()
+            && let Err(error) = delete_data_if_unlisted(&node).await
+        {
+            tracing::debug!(error = format!("{error:#}"), "can't check whether this node's replica was removed");
+        }
+    }
+}
+
+async fn delete_data_if_unlisted(node: &Node) -> anyhow::Result<()> {
+    let Some(Backend::Etcd(etcd)) = node.store.backend() else { return Ok(()) };
+    let Some(voters) = etcd.location().nodes() else { return Ok(()) };
+    let Some(found) = read_from_others(node, voters).await? else { return Ok(()) };
+    if !decode::<Replicas>(REPLICAS, &found.value)?.nodes.contains_key(&node.name) {
+        tracing::info!("this node's store replica was removed");
+        // The remaining files make `maintain` delete the CA key.
+        node.store.etcd_member().delete_data()?;
+    }
+    Ok(())
+}
+
+/// Reads the replica record through the daemons of the other `voters`, or of their successors. Unlike their members,
+/// the daemons also respond to a node that is no longer listed.
+async fn read_from_others(node: &Node, voters: Vec<SocketAddr>) -> Result<Option<Versioned>, StoreError> {
+    let read = |mut daemons: Vec<SocketAddr>| async move {
+        daemons.retain(|daemon| *daemon != node.peer);
+        Remote::new(daemons, true, &node.peers).get(REPLICAS).await
+    };
+    match read(voters).await {
+        Err(StoreError::Moved(to)) => match to.parse::<EtcdLocation>().ok().and_then(|to| to.nodes()) {
+            Some(successors) => read(successors).await,
+            None => Err(StoreError::Moved(to)),
+        },
+        other => other,
+    }
+}
+
 /// Maintains the configured number of replicas.
 #[boxed]
 pub async fn reconcile(node: Arc<Node>) -> Infallible {
@@ -128,8 +174,7 @@ async fn maintain(
     let is_voter = voters.contains(&node.peer);
     let found = match is_voter {
         true => node.store.client().get(REPLICAS).await?,
-        // A learner that was removed from the list can no longer connect to etcd.
-        false => Remote::new(voters, true, &node.peers).get(REPLICAS).await?,
+        false => read_from_others(node, voters).await?,
     };
     let Some(found) = found else {
         // The store was migrated to its first member, whose node has not written the record yet.

@@ -316,11 +316,23 @@ impl EtcdMember {
     /// # Errors
     /// If its files can't be removed.
     pub fn delete(&self) -> anyhow::Result<()> {
+        self.kill_and_remove(&self.dir)
+    }
+
+    /// Kills the member and deletes its data, so that it doesn't start again. Its other files remain.
+    ///
+    /// # Errors
+    /// If the data can't be removed.
+    pub fn delete_data(&self) -> anyhow::Result<()> {
+        self.kill_and_remove(&self.dir.join(DATA))
+    }
+
+    fn kill_and_remove(&self, dir: &Path) -> anyhow::Result<()> {
         *self.held() = Held::default();
         program::kill_leftover(&self.dir);
-        match fs::remove_dir_all(&self.dir) {
+        match fs::remove_dir_all(dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(error).with_context(|| format!("can't remove {}", self.dir.display()))
+                Err(error).with_context(|| format!("can't remove {}", dir.display()))
             }
             _ => Ok(()),
         }
