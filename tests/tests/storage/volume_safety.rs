@@ -203,6 +203,24 @@ fn a_lost_directory_gives_way_to_its_replacement_also_after_an_older_backup() {
 }
 
 #[test]
+fn the_lost_volumes_of_a_checkpointed_job_can_be_discarded() {
+    let fixture = Fixture::with_nodes(3);
+    let root = fixture.path("root");
+    fixture.sh("A", &format!("mkdir -p {root}/bin; cp /bin/busybox {root}/bin"));
+    migd(&fixture, &format!("run -d --name db --node C --rootfs {root} -v data:/srv/mnt -- busybox sleep 9999"), 0);
+    migd(&fixture, "move db B", 0);
+    migd(&fixture, &format!("checkpoint db -o {}", fixture.path("saved")), 0);
+    kill_all_in(&fixture.lab.namespace("B").expect("the node"));
+    retry(&fixture, "A", "node forget B");
+
+    // Both the volume and the writable layer outlast the job, because its file can still be restored.
+    for words in ["first stop its job", "to discard the volume", "to discard the volume"] {
+        follow(&fixture, &migd(&fixture, "volume prune", 0), words);
+    }
+    assert_eq!(migd(&fixture, "volume ls -q", 0) + &stored_files(&fixture, "C"), "");
+}
+
+#[test]
 #[ignore = "slow: restarts daemons"]
 fn a_start_that_is_interrupted_before_its_claim_leaves_no_volume_behind() {
     let mut fixture = Fixture::with_nodes(3);

@@ -103,7 +103,7 @@ async fn prune(
         }
         let (name, holder) = (found.record.name(), &found.record.node);
         let fate = match found.unknown.is_empty() {
-            true => format!("lost; to discard the volume: migd volume rm --force {}", records::selector(&found.record)),
+            true => format!("lost; {}", discard_remedy(&node.store, &found.record).await?),
             false => "unavailable".to_owned(),
         };
         for CopyView { node, state, .. } in found.copies.drain(..) {
@@ -121,6 +121,14 @@ async fn prune(
         }
     }
     Ok(report.list)
+}
+
+/// The next step in discarding a lost volume. Even `--force` doesn't remove one that a job uses.
+async fn discard_remedy(store: &Store, volume: &VolumeRecord) -> Result<String, ApiError> {
+    Ok(match records::user_of(store, volume).await? {
+        Some(job) => format!("to discard the volume, first stop its job: {}", records::stop_command(&job)),
+        None => format!("to discard the volume: migd volume rm --force {}", records::selector(volume)),
+    })
 }
 
 async fn remove(node: &Arc<StorageContext>, selector: &str, flags: Flags) -> Result<VolumeList, ApiError> {

@@ -38,11 +38,14 @@ pub(crate) async fn user_of(store: &Store, volume: &VolumeRecord) -> Result<Opti
 /// [`ErrorKind::Conflict`].
 pub(crate) async fn refuse_if_used(store: &Store, volume: &VolumeRecord) -> Result<(), ApiError> {
     let Some(job) = user_of(store, volume).await? else { return Ok(()) };
-    let (place, end) = match job.is_in_file() {
-        true => ("in a checkpoint file".to_owned(), "rm"),
-        false => (format!("on node {}", job.owner.node), "kill"),
-    };
-    Err(in_use(volume, &format!("{} {place}", job.name), &format!("migd {end} {}", job.name)))
+    let place =
+        if job.is_in_file() { "in a checkpoint file".to_owned() } else { format!("on node {}", job.owner.node) };
+    Err(in_use(volume, &format!("{} {place}", job.name), &stop_command(&job)))
+}
+
+/// The command after which a job no longer uses its volumes.
+pub(crate) fn stop_command(job: &cluster_addr::JobRecord) -> String {
+    format!("migd {} {}", if job.is_in_file() { "rm" } else { "kill" }, job.name)
 }
 
 /// The refusal of a volume that `job` uses until `command` stops it.
