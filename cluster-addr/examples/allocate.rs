@@ -6,6 +6,7 @@
 //!
 //! The nodes share an embedded store in a temporary directory. On separate machines, each would connect to etcd.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::sync::Arc;
@@ -37,7 +38,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         b.transfer(&job.id, &job.owner, "b", None, Some(job)),
         c.transfer(&job.id, &job.owner, "c", None, Some(job)),
     )?;
-    assert!(matches!(transfers, (Transfer::Won(_), Transfer::Lost(_)) | (Transfer::Lost(_), Transfer::Won(_))));
+    assert_matches!(transfers, (Transfer::Won(_), Transfer::Lost(_)) | (Transfer::Lost(_), Transfer::Won(_)));
     let moved = a.job(&job.id).await?.ok_or("the job has no record")?;
     println!("nodes b and c ask for job {}: {} gets it, still at {}", job.name, moved.owner.node, moved.address);
 

@@ -1,5 +1,7 @@
 //! Frames round-trip, and no input makes the decoder panic.
 
+use std::assert_matches;
+
 use handoff::frame::{DecodeError, HEADER_LEN, Header, MAX_PAYLOAD, encode, encode_payload, pages_prefix};
 use handoff::message::{Claim, Committed, Hello, Kind, Message, Offer, Reason, ResidualEnd, Round, SectionKind};
 use proptest::prelude::*;
@@ -112,7 +114,7 @@ fn a_length_beyond_the_limit_is_refused_from_the_header_alone() {
     encode(&Message::Accept, &mut bytes);
     let limit = u32::try_from(MAX_PAYLOAD).expect("small");
     bytes[8..12].copy_from_slice(&(limit + 1).to_be_bytes());
-    assert!(matches!(decode(&bytes), Some(Err(DecodeError::TooLarge(length))) if length == limit + 1));
+    assert_matches!(decode(&bytes), Some(Err(DecodeError::TooLarge(length))) if length == limit + 1);
 }
 
 #[test]

@@ -104,8 +104,7 @@ impl std::fmt::Debug for Keys {
 
 impl Keys {
     pub(crate) fn new(secrets: &Secrets) -> Self {
-        let mut words =
-            secrets.0.chunks_exact(8).map(|word| word.iter().fold(0u64, |sum, &byte| sum << 8 | u64::from(byte)));
+        let mut words = secrets.0.as_chunks::<8>().0.iter().map(|word| u64::from_be_bytes(*word));
         let mut next = || words.next().unwrap_or_default();
         let (low, high) = (Key(next(), next()), Key(next(), next()));
         let derive = |index: u64| Key(low.of([index, high.0, high.1]), high.of([index, low.0, low.1]));

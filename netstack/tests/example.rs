@@ -4,8 +4,9 @@ use std::process::Command;
 
 #[test]
 fn the_echo_example_succeeds() {
-    // Cargo builds examples next to the tests.
-    let example = std::env::current_exe().expect("the path of the test").with_file_name("../examples/echo");
-    let status = Command::new(example).status().expect("`cargo build --examples` has built it");
+    // Cargo puts the examples into a directory above the tests.
+    let test = std::env::current_exe().expect("the path of the test");
+    let example = test.ancestors().map(|directory| directory.join("examples/echo")).find(|path| path.is_file());
+    let status = Command::new(example.expect("`cargo build --examples` has built it")).status().expect("it starts");
     assert!(status.success(), "{status}");
 }

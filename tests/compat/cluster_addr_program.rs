@@ -1,5 +1,6 @@
 //! Allocates addresses in an embedded directory, from two nodes.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use cluster_addr::directory::{Directory, Expect, Outcome, Transaction};
@@ -32,7 +33,7 @@ async fn run() -> super::Outcome {
     assert_ne!(first.address, second.address);
     assert_eq!((first.addresses().count(), first.owner.epoch, first.addressed_at()), (2, 1, "a"));
     let taken = a.create_job(NewJob { name: "job1".into(), ..job(4, Wanted::Any) }).await;
-    assert!(matches!(taken, Err(ClusterError::NameTaken { .. })), "{taken:?}");
+    assert_matches!(taken, Err(ClusterError::NameTaken { .. }));
 
     let reserved = a.reserve("web", &["10.77.0.200".parse()?]).await?;
     let third = b.create_job(job(3, Wanted::Reservation("web".into()))).await?;
@@ -49,7 +50,7 @@ async fn run() -> super::Outcome {
     assert_eq!(a.survey().await?.check(), []);
 
     let write = Transaction::default().expect("mine", Expect::Absent).put("mine", b"value".to_vec());
-    assert!(matches!(engine.transact(&write).await?, Outcome::Done(_)));
-    assert!(matches!(engine.transact(&write).await?, Outcome::Conflict { .. }));
+    assert_matches!(engine.transact(&write).await?, Outcome::Done(_));
+    assert_matches!(engine.transact(&write).await?, Outcome::Conflict { .. });
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Both machines of a move talk over frames until the job is the target's.
 
+use std::assert_matches;
 use std::collections::VecDeque;
 
 use handoff::frame::{HEADER_LEN, Header, encode};
@@ -83,7 +84,7 @@ pub fn main() -> super::Outcome {
         };
         target_actions.extend(event.into_iter().flat_map(|event| target.handle_event(event)));
     }
-    assert!(matches!(ended.0, Some(source::Outcome::Moved { epoch: 5, .. })), "{:?}", ended.0);
+    assert_matches!(ended.0, Some(source::Outcome::Moved { epoch: 5, .. }), "{:?}", ended.0);
     assert_eq!(ended.1, Some(target::Outcome::Running { epoch: 5 }));
     assert!(Hello::new("a").common_protocol().is_some());
     assert_eq!(source.protocol(), handoff::message::PROTOCOL_MAX);

@@ -1,5 +1,6 @@
 //! Uses the libraries of release 0.3.0 (commit 3acf429): listener takeover, shards, volumes and protocol extensions.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,7 +88,7 @@ async fn transfer_a_volume() -> Outcome {
     let volume = VolumeRecord::new("0".repeat(32), VolumeKind::Directory { path: "/srv/db".into() }, "a".into(), 1);
     let before = a.put_volume(None, &volume).await?.ok_or("the volume exists")?;
     let transfer = b.transfer_with_volumes(&job.id, &job.owner, "b", None, Some(&job), &[volume]).await?;
-    assert!(matches!(transfer, Transfer::Won(_)), "{transfer:?}");
+    assert_matches!(transfer, Transfer::Won(_));
     let after = a.volumes().await?.pop().ok_or("the volume is gone")?;
     assert_eq!((after.record.directory(), after.record.is_current_on("b")), (Some("/srv/db"), true));
     assert_eq!((a.remove_volume(&before).await?, b.remove_volume(&after).await?), (false, true));

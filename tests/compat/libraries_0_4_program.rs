@@ -1,5 +1,6 @@
 //! Uses the libraries of release 0.4.0 (commit dcb752f): portable sockets, companion transactions and resized volumes.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -57,7 +58,7 @@ async fn create_a_job_with_its_volume() -> Outcome {
     };
     let with_volume = |_: &JobRecord| Transaction::default().and(&volume.replace(None));
     let job = cluster.change_job(create(1), &with_volume).await?;
-    assert!(matches!(cluster.change_job(create(2), &with_volume).await, Err(ClusterError::Contended)));
+    assert_matches!(cluster.change_job(create(2), &with_volume).await, Err(ClusterError::Contended));
     let stored = cluster.volumes().await?.pop().ok_or("the volume is missing")?.record;
     assert_eq!((stored.kind, stored.preallocated, stored.group_inodes), (managed(1 << 28), true, Some(8192)));
 

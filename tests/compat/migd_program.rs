@@ -1,5 +1,6 @@
 //! Plays a daemon and asks it; keeps a job's output and attracts its packets; describes a lab.
 
+use std::assert_matches;
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -120,6 +121,6 @@ fn others() -> super::Outcome {
     assert_eq!(migd::demo::redis::encode(&[b"GET", b"x"]), b"*2\r\n$3\r\nGET\r\n$1\r\nx\r\n");
     assert_eq!(Exit::Signal(9).shell_status(), 137);
     let arguments = migd::cli::Arguments::try_parse_from(["migd", "run", "--name", "web", "true"])?;
-    assert!(matches!(arguments.command, migd::cli::Command::Run(run) if run.argv == ["true"]));
+    assert_matches!(arguments.command, migd::cli::Command::Run(run) if run.argv == ["true"]);
     Ok(())
 }

@@ -404,14 +404,15 @@ impl Drop for Process {
 #[must_use]
 pub fn binary() -> PathBuf {
     let named = std::env::var_os("MIGD_BINARY").map(PathBuf::from);
-    let path = named.unwrap_or_else(|| {
-        // target/debug/deps/TEST, beside which cargo puts target/debug/migd.
-        let test = std::env::current_exe().expect("the path of the test");
-        let built = test.parent().and_then(std::path::Path::parent).expect("two directories up");
-        built.join("migd")
-    });
+    let path = named.unwrap_or_else(|| profile_directory().join("migd"));
     assert!(path.is_file(), "{} is not there; build it (make quick) or name it in MIGD_BINARY", path.display());
     path
+}
+
+/// The directory of the Cargo profile that has built the test, such as target/debug.
+pub(crate) fn profile_directory() -> PathBuf {
+    let test = std::env::current_exe().expect("the path of the test");
+    test.ancestors().find(|directory| directory.join("build").is_dir()).expect("Cargo has built the test").to_owned()
 }
 
 /// Bytes as text, for messages.

@@ -90,7 +90,7 @@ fn static_go(fixture: &Fixture, name: &str, text: &str) -> String {
     let (source, program) = (fixture.path(&format!("{name}.go")), fixture.path(&format!("{name}-go")));
     std::fs::write(&source, text).expect("the test's directory");
     // The tests share the compiled standard library.
-    let cache = std::env::current_exe().expect("the path of the test").with_file_name("go-cache");
+    let cache = crate::fixture::profile_directory().with_file_name("tmp/go-cache");
     let mut command = Command::new("go");
     command.args(["build", "-o", &program, &source]);
     command.env("CGO_ENABLED", "0").env("GO111MODULE", "off").env("GOCACHE", cache);

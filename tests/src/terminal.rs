@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Write;
+use std::num::NonZeroU16;
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
@@ -44,7 +45,7 @@ impl Terminal {
         let mut command = Command::new("setsid");
         command.arg("--ctty").arg(migd.get_program()).args(migd.get_args()).env("TERM", "xterm").current_dir("/");
         let process = command.stdin(end()).stdout(end()).stderr(end()).spawn().expect("setsid starts").into();
-        let emulator = vt100::Parser::new(rows, columns, 0);
+        let emulator = vt100::Parser::new(cells(rows), cells(columns), 0);
         Terminal { master: master.into(), _slave: slave, initial_modes, unread: Vec::new(), emulator, process }
     }
 
@@ -55,7 +56,7 @@ impl Terminal {
 
     /// Changes the size of the window.
     pub fn resize(&mut self, rows: u16, columns: u16) {
-        self.emulator.screen_mut().set_size(rows, columns);
+        self.emulator.screen_mut().set_size(cells(rows), cells(columns));
         resize(&self.master, rows, columns);
     }
 
@@ -88,7 +89,7 @@ impl Terminal {
         eventually(|| {
             while self.read() {}
             let screen = self.emulator.screen();
-            let text = screen.rows(0, screen.size().1).collect::<Vec<_>>().join("\n");
+            let text = screen.rows(0, screen.size().1.get()).collect::<Vec<_>>().join("\n");
             if holds(&text) { Ok(()) } else { Err(format!("the screen is:\n{text}")) }
         });
         self.emulator.screen()
@@ -116,6 +117,10 @@ impl Terminal {
     fn has_initial_modes(&self) -> bool {
         tty::modes(self.master.as_fd()).expect("its modes") == self.initial_modes
     }
+}
+
+fn cells(count: u16) -> NonZeroU16 {
+    NonZeroU16::new(count).expect("a window is not empty")
 }
 
 fn resize(master: &impl AsFd, rows: u16, columns: u16) {

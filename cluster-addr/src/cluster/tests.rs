@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -106,7 +107,7 @@ async fn drain_mark_survives_restarts_until_removed() {
     assert_eq!(drained, [None, Some(mark.clone())]);
     assert_eq!(a.set_drain_mark("b", None).await.expect("unmarked"), Some(mark));
     assert_eq!(b.drain_mark("b").await.expect("read"), None);
-    assert!(matches!(a.set_drain_mark("c", None).await, Err(ClusterError::NotFound(_))));
+    assert_matches!(a.set_drain_mark("c", None).await, Err(ClusterError::NotFound(_)));
 }
 
 #[tokio::test]
@@ -115,14 +116,14 @@ async fn exhausted_prefix_stays_exhausted_after_a_restart() {
     let a = create(&store, "10.77.0.0/30", "a").await;
     let first = a.create_job(job(1)).await.expect("one of two");
     a.create_job(job(2)).await.expect("two of two");
-    assert!(matches!(a.create_job(job(3)).await, Err(ClusterError::Exhausted { .. })));
+    assert_matches!(a.create_job(job(3)).await, Err(ClusterError::Exhausted { .. }));
     assert!(a.release(&first).await.expect("released"));
     assert!(
         matches!(a.create_job(job(3)).await, Err(ClusterError::Exhausted { .. })),
         "a released address is quarantined"
     );
     let again = Cluster::open(store.clone(), node("a")).await.expect("restarted");
-    assert!(matches!(again.create_job(job(3)).await, Err(ClusterError::Exhausted { .. })), "also over a restart");
+    assert_matches!(again.create_job(job(3)).await, Err(ClusterError::Exhausted { .. }), "also over a restart");
 }
 
 #[tokio::test]
@@ -264,11 +265,11 @@ async fn job_names_are_unique_until_released() {
     let a = create(&store, "10.77.0.0/24", "a").await;
     let first = a.create_job(job(1)).await.expect("a job");
     let same = NewJob { name: first.name.clone(), ..job(2) };
-    assert!(matches!(a.create_job(same.clone()).await, Err(ClusterError::NameTaken { .. })));
+    assert_matches!(a.create_job(same.clone()).await, Err(ClusterError::NameTaken { .. }));
     assert!(a.release(&first).await.expect("released"));
     assert!(a.create_job(same).await.is_ok());
     let bad = NewJob { name: "../x".into(), ..job(3) };
-    assert!(matches!(a.create_job(bad).await, Err(ClusterError::BadName(_))));
+    assert_matches!(a.create_job(bad).await, Err(ClusterError::BadName(_)));
 }
 
 #[tokio::test]
@@ -279,7 +280,7 @@ async fn prefixes_can_be_added_and_widened_but_not_overlap() {
     for number in 0..2 {
         a.create_job(job(number)).await.expect("there are two");
     }
-    assert!(matches!(b.create_job(job(2)).await, Err(ClusterError::Exhausted { .. })));
+    assert_matches!(b.create_job(job(2)).await, Err(ClusterError::Exhausted { .. }));
     let record = a.add_prefix("10.77.0.0/24".parse().expect("a net")).await.expect("widened");
     assert_eq!(record.format_prefixes(), "10.77.0.0/24, fd77::/64");
     assert_eq!(record.prefixes[0].block_length, 32, "blocks keep their size");
@@ -292,10 +293,10 @@ async fn prefixes_can_be_added_and_widened_but_not_overlap() {
     let misfit = ["10.77.0.0/25", "10.88.0.1/16", "10.0.0.0/31", "10.0.0.0/8"];
     for bad in special.into_iter().chain(nodes).chain(misfit) {
         let refused = a.add_prefix(bad.parse().expect("a net")).await;
-        assert!(matches!(refused, Err(ClusterError::BadPrefix { .. })), "{bad}");
+        assert_matches!(refused, Err(ClusterError::BadPrefix { .. }), "{bad}");
     }
     let other = Cluster::create(store.clone(), "x".into(), &nets("10.66.0.0/24"), node("c")).await;
-    assert!(matches!(other, Err(ClusterError::OtherCluster(_))));
+    assert_matches!(other, Err(ClusterError::OtherCluster(_)));
     assert!(Cluster::create(store.clone(), "x".into(), &nets("10.77.0.0/30"), node("c")).await.is_ok());
     assert_consistent(&a).await;
 }
@@ -308,15 +309,15 @@ async fn reserved_addresses_pass_from_job_to_job() {
     let wanted: IpAddr = "10.77.0.200".parse().expect("an address");
     let reserved = a.reserve("web", &[wanted]).await.expect("reserved");
     assert!(reserved.addresses.contains(&wanted) && reserved.addresses.len() == 2);
-    assert!(matches!(b.reserve("web", &[]).await, Err(ClusterError::ReservationTaken(_))));
-    assert!(matches!(b.reserve("web2", &[wanted]).await, Err(ClusterError::AddressUnavailable { .. })));
+    assert_matches!(b.reserve("web", &[]).await, Err(ClusterError::ReservationTaken(_)));
+    assert_matches!(b.reserve("web2", &[wanted]).await, Err(ClusterError::AddressUnavailable { .. }));
     let of = |record: &JobRecord| record.addresses().collect::<BTreeSet<_>>();
     let kept: BTreeSet<_> = reserved.addresses.iter().copied().collect();
     // Use the reservation twice without quarantine: on different nodes, by name and by address.
     let first = b.create_job(wanting(1, AddressChoice::Reservation("web".into()))).await.expect("its job");
     assert_eq!(of(&first), kept);
     let second = a.create_job(wanting(2, AddressChoice::Reservation("web".into()))).await;
-    assert!(matches!(second, Err(ClusterError::AddressUnavailable { .. })), "one job at a time");
+    assert_matches!(second, Err(ClusterError::AddressUnavailable { .. }), "one job at a time");
     assert_consistent(&a).await;
     assert!(b.release(&first).await.expect("ended"));
     let second = a.create_job(wanting(2, AddressChoice::Address(wanted))).await.expect("the next job of it");
@@ -325,11 +326,11 @@ async fn reserved_addresses_pass_from_job_to_job() {
     b.release_reservation("web").await.expect("released");
     assert!(a.release(&second).await.expect("ended"));
     let third = a.create_job(wanting(3, AddressChoice::Address(wanted))).await;
-    assert!(matches!(third, Err(ClusterError::AddressUnavailable { .. })), "it is quarantined");
-    assert!(matches!(
+    assert_matches!(third, Err(ClusterError::AddressUnavailable { .. }), "it is quarantined");
+    assert_matches!(
         a.create_job(wanting(3, AddressChoice::Reservation("web".into()))).await,
         Err(ClusterError::NoReservation(_))
-    ));
+    );
     assert_consistent(&a).await;
 }
 
@@ -346,10 +347,10 @@ async fn specific_address_can_be_taken_from_another_nodes_block() {
     assert_ne!(third.address, taken.address);
     for bad in ["10.77.0.0", "10.77.0.255", "10.78.0.1", "fd77::1"] {
         let refused = b.create_job(wanting(4, AddressChoice::Address(bad.parse().expect("an address")))).await;
-        assert!(matches!(refused, Err(ClusterError::AddressUnavailable { .. })), "{bad}");
+        assert_matches!(refused, Err(ClusterError::AddressUnavailable { .. }), "{bad}");
     }
     let again = a.create_job(wanting(5, AddressChoice::Address(next))).await;
-    assert!(matches!(again, Err(ClusterError::AddressUnavailable { .. })), "in use");
+    assert_matches!(again, Err(ClusterError::AddressUnavailable { .. }), "in use");
     assert_consistent(&a).await;
 }
 
@@ -362,14 +363,14 @@ async fn only_blocks_of_nodes_without_jobs_are_taken_over() {
     a.create_job(job(2)).await.expect("two of two");
     assert!(a.release(&job1).await.expect("released"));
     // Node a still has a job.
-    assert!(matches!(b.create_job(job(3)).await, Err(ClusterError::Exhausted { .. })));
-    assert!(matches!(b.forget_node("a", false).await, Err(ClusterError::NodeHasJobs { .. })));
-    assert!(matches!(b.forget_node("b", true).await, Err(ClusterError::NotFound(_))));
+    assert_matches!(b.create_job(job(3)).await, Err(ClusterError::Exhausted { .. }));
+    assert_matches!(b.forget_node("a", false).await, Err(ClusterError::NodeHasJobs { .. }));
+    assert_matches!(b.forget_node("b", true).await, Err(ClusterError::NotFound(_)));
     let removal = b.forget_node("a", true).await.expect("forced with `gone`");
     assert_eq!((removal.jobs.as_slice(), removal.blocks.len()), (["job2".to_owned()].as_slice(), 2));
-    assert!(matches!(b.create_job(job(3)).await, Err(ClusterError::Exhausted { .. })), "its addresses are quarantined");
+    assert_matches!(b.create_job(job(3)).await, Err(ClusterError::Exhausted { .. }), "its addresses are quarantined");
     // Node a was alive after all: it can't assign addresses of the blocks it lost.
-    assert!(matches!(a.create_job(job(4)).await, Err(ClusterError::Exhausted { .. })));
+    assert_matches!(a.create_job(job(4)).await, Err(ClusterError::Exhausted { .. }));
     assert_eq!(store.list("block/").await.expect("listed").entries.len(), 2);
 }
 
@@ -434,7 +435,7 @@ impl ClusterStore for Counting {
                 first.await?;
             }
             let outcome = self.inner().transact(transaction).await;
-            let silent = self.silent.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+            let silent = self.silent.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
             silent.map_or(outcome, |_| Err(StoreError::Unknown("the response was lost".to_owned())))
         })
     }
@@ -491,11 +492,11 @@ async fn reserve_and_release_tolerate_lost_responses() {
     let reserved = b.reserve("web", &[]).await.expect("the third response arrives");
     line.silent.store(1, Ordering::Relaxed);
     assert_eq!(b.release_reservation("web").await.expect("it is seen to be gone"), reserved);
-    assert!(matches!(b.release_reservation("web").await, Err(ClusterError::NoReservation(_))));
+    assert_matches!(b.release_reservation("web").await, Err(ClusterError::NoReservation(_)));
     // After three lost responses, the operation fails.
     line.silent.store(3, Ordering::Relaxed);
     let lost = b.reserve("mail", &[]).await;
-    assert!(matches!(lost, Err(ClusterError::Directory(StoreError::Unknown(_)))), "{lost:?}");
+    assert_matches!(lost, Err(ClusterError::Directory(StoreError::Unknown(_))));
     assert_consistent(&b).await;
 }
 
@@ -538,7 +539,7 @@ async fn node_name_is_bound_to_one_key_until_replaced_or_expelled() {
     assert_eq!(a.claim_name("b", "2222", Some(5)).await.expect("a response"), Claim::Granted);
     let gone = Claim::Expelled(crate::membership::Expulsion { node: "b".into(), since_ms: 5, had_authority: false });
     assert_eq!(a.claim_name("b", "1111", Some(6)).await.expect("a response"), gone, "it was replaced");
-    assert!(matches!(a.claim_name("b/c", "3333", None).await, Err(ClusterError::BadName(_))));
+    assert_matches!(a.claim_name("b/c", "3333", None).await, Err(ClusterError::BadName(_)));
 
     assert!(a.expel("b", 7).await.expect("a response"));
     assert!(!a.expel("b", 8).await.expect("a response"), "there is none any more");
@@ -669,9 +670,9 @@ async fn nodes_with_outdated_caches_assign_no_address_of_a_removed_prefix() {
         assert!(new.contains(&IpAddr::V4(cluster.create_job(job(number)).await.expect("an address").address)));
     }
     let asked = others[2].create_job(wanting(9, AddressChoice::Address([10, 77, 0, 200].into()))).await;
-    assert!(matches!(asked, Err(ClusterError::AddressUnavailable { .. })), "{asked:?}");
+    assert_matches!(asked, Err(ClusterError::AddressUnavailable { .. }));
     assert_consistent(&a).await;
     a.remove_prefix(old).await.expect("repeating it is harmless");
     assert_eq!(create(&store, "10.77.0.0/24", "a").await.record().format_prefixes(), "10.78.0.0/24");
-    assert!(matches!(a.remove_prefix(nets("10.79.0.0/24")[0]).await, Err(ClusterError::NotFound(_))));
+    assert_matches!(a.remove_prefix(nets("10.79.0.0/24")[0]).await, Err(ClusterError::NotFound(_)));
 }

@@ -1,5 +1,6 @@
 //! The conformance tests, generic over the backend. Each uses its own keys.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -88,7 +89,7 @@ pub async fn bounds(host: &mut impl Host) {
         most.put("b/more", vec![1]),
         (0..20).fold(Transaction::default(), |all, n| all.put(format!("b/{n}"), vec![1; VALUE_MAX])),
     ] {
-        assert!(matches!(handle.transact(&bad).await, Err(StoreError::Invalid(_))));
+        assert_matches!(handle.transact(&bad).await, Err(StoreError::Invalid(_)));
     }
 }
 
@@ -210,8 +211,8 @@ pub async fn compaction_is_reported(host: &mut impl Host) {
     let mut running = handle.watch("k/", old).await.expect("watched");
     host.compact().await;
     let newest = done(&handle, &put("k/a", "2")).await;
-    assert!(matches!(handle.watch("k/", 0).await, Err(StoreError::Compacted(_))));
-    assert!(matches!(handle.watch("k/", old - 1).await, Err(StoreError::Compacted(_))));
+    assert_matches!(handle.watch("k/", 0).await, Err(StoreError::Compacted(_)));
+    assert_matches!(handle.watch("k/", old - 1).await, Err(StoreError::Compacted(_)));
     assert_eq!(until(&mut running, newest).await.len(), 1, "a watch that kept up continues");
     let listing = handle.list("k/").await.expect("listed");
     assert_eq!(listing.entries.len(), 1);

@@ -1,5 +1,6 @@
 //! Test hosts that run, restart and kill each backend.
 
+use std::assert_matches;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -205,11 +206,11 @@ pub async fn fill_disk(directory: PathBuf) {
         }
         assert!(acknowledged < 1000, "the disk is small");
     };
-    assert!(matches!(failure, StoreError::Storage(_) | StoreError::Unknown(_)), "{failure:?}");
+    assert_matches!(failure, StoreError::Storage(_) | StoreError::Unknown(_));
     assert!(acknowledged > 0);
     // While the disk is full, writes keep failing.
     let again = backend.transact(&Transaction::default().put("more", vec![7; 60_000])).await;
-    assert!(matches!(again, Err(StoreError::Storage(_) | StoreError::Unknown(_))), "{again:?}");
+    assert_matches!(again, Err(StoreError::Storage(_) | StoreError::Unknown(_)));
     let status = Command::new("mount").args(["-o", "remount,size=64m"]).arg(&directory).status().expect("mount runs");
     assert!(status.success());
     backend.transact(&Transaction::default().put("after", vec![1])).await.expect("there is room again");
@@ -235,13 +236,13 @@ pub async fn fill_etcd() {
         }
         assert!(acknowledged < 1000, "it is small");
     };
-    assert!(matches!(failure, StoreError::Unknown(_)), "{failure:?}");
+    assert_matches!(failure, StoreError::Unknown(_));
     let count = u64::try_from(backend.list("big/").await.expect("it can be read").entries.len()).expect("few");
     // The failed write may or may not have been applied.
     assert!(count == acknowledged || count == acknowledged + 1, "{count} of {acknowledged}");
     // If the conditions show that the write wasn't applied, the error is definite, so a migration can abort.
     let swap = Transaction::default().expect("owner", Expect::Absent).put("owner", vec![7; 60_000]);
     let refused = backend.transact(&swap).await;
-    assert!(matches!(refused, Err(StoreError::Storage(_))), "{refused:?}");
+    assert_matches!(refused, Err(StoreError::Storage(_)));
     assert!(backend.get("owner").await.expect("it can be read").is_none());
 }

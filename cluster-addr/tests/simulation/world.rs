@@ -1,5 +1,6 @@
 //! The simulated store and network in virtual time, and the ground truth of where jobs run.
 
+use std::assert_matches;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
 use std::future::Future;
@@ -308,7 +309,7 @@ impl World {
             ended: false,
         };
         let made = world.transact(&Transaction::default().put(CLUSTER_KEY, encode(&record)));
-        assert!(matches!(made, Ok(Outcome::Done(1))));
+        assert_matches!(made, Ok(Outcome::Done(1)));
         for node in 0..nodes {
             world.schedule(Duration::ZERO, Step::Start { node });
         }

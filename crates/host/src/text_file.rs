@@ -108,6 +108,7 @@ fn normalize(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::io::Write;
     use std::os::fd::AsRawFd;
 
@@ -152,7 +153,7 @@ mod tests {
         assert!(piped(&vec![b'x'; 1 << 20]).is_ok());
         let large = format!("#\n#{}", "ä".repeat(1 << 19));
         assert_eq!(piped(large.as_bytes()).unwrap_err(), ":2: the file is larger than the limit of 1 MiB");
-        assert!(matches!(read(Path::new("/dev/zero"), 1), Err(TextFileError::NotText { line: 1, .. })));
-        assert!(matches!(read(Path::new("/"), 1), Err(TextFileError::Unreadable { .. })));
+        assert_matches!(read(Path::new("/dev/zero"), 1), Err(TextFileError::NotText { line: 1, .. }));
+        assert_matches!(read(Path::new("/"), 1), Err(TextFileError::Unreadable { .. }));
     }
 }

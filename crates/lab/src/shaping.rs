@@ -203,7 +203,7 @@ fn delay_device(is_lossy: bool) -> io::Result<OwnedFd> {
 }
 
 /// Creates the TAP device, prints a line, and then writes each frame back after half the round-trip time.
-pub(super) fn delay(rtt_ms: u32, loss_ppm: Option<u32>) -> anyhow::Result<std::convert::Infallible> {
+pub(super) fn delay(rtt_ms: u32, loss_ppm: Option<u32>) -> anyhow::Result<!> {
     let delay = Duration::from_millis(rtt_ms.into()) / 2;
     let mut device = File::from(delay_device(loss_ppm.is_some())?);
     let is_lost = || loss_ppm.is_some_and(|ppm| fastrand::u32(..1_000_000) < ppm);

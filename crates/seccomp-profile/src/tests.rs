@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use proptest::prelude::*;
 use serde_json::json;
 use sys::libc::{self, SECCOMP_RET_ALLOW as ALLOW, SECCOMP_RET_ERRNO, SECCOMP_RET_KILL_PROCESS};
@@ -73,7 +75,7 @@ fn a_long_list_of_values_is_skipped_as_a_whole() {
     let program = denying(rules(100)).unwrap();
     assert_eq!([99, 100].map(|first| call(&program, libc::SYS_ioctl, first)), [ALLOW, EPERM]);
     assert_eq!(call(&program, libc::SYS_exit, 100), ALLOW);
-    assert!(matches!(denying(rules(700)), Err(Error::FilterTooLarge(_))));
+    assert_matches!(denying(rules(700)), Err(Error::FilterTooLarge(_)));
 }
 
 #[test]
@@ -88,7 +90,7 @@ fn an_invalid_profile_is_explained() {
         let error = result.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
-    assert!(matches!(Profile::read("/dev/zero".as_ref()), Err(Error::FileTooLarge)));
+    assert_matches!(Profile::read("/dev/zero".as_ref()), Err(Error::FileTooLarge));
 }
 
 proptest! {

@@ -465,9 +465,9 @@ fn memory_figure(label: &str) -> u64 {
 /// The address that a process's vDSO had at exec (AT_SYSINFO_EHDR, getauxval(3)).
 pub fn vdso_address(pid: Pid) -> Option<u64> {
     let text = read_file(format!("/proc/{pid}/auxv").as_ref()).ok()?;
-    let words = text.chunks_exact(8).filter_map(|word| Some(u64::from_ne_bytes(word.try_into().ok()?)));
+    let words = text.as_chunks::<8>().0.iter().map(|word| u64::from_ne_bytes(*word));
     let words: Vec<u64> = words.collect();
-    words.chunks_exact(2).find(|pair| pair[0] == libc::AT_SYSINFO_EHDR).map(|pair| pair[1])
+    words.as_chunks::<2>().0.iter().find(|pair| pair[0] == libc::AT_SYSINFO_EHDR).map(|pair| pair[1])
 }
 
 /// The path of a process's cgroup v2 directory, given the content of its `cgroup` and `mountinfo` files.

@@ -1,5 +1,6 @@
 //! Injects system calls into real programs. Needs root or CAP_SYS_PTRACE.
 
+use std::assert_matches;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -213,5 +214,5 @@ fn threads_run_their_batches_in_parallel() {
     failing.require(libc::SYS_dup, &[(-1).into()]);
     let mut some: Vec<(&mut Stopped, SyscallBatch)> =
         threads.iter_mut().take(3).map(|thread| (thread, failing.clone())).collect();
-    assert!(matches!(inject::run_in_threads(&mut some, region), Err(Error::Call { .. })));
+    assert_matches!(inject::run_in_threads(&mut some, region), Err(Error::Call { .. }));
 }

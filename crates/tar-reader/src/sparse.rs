@@ -81,7 +81,7 @@ fn read_pax(input: &mut dyn Read) -> io::Result<(Extents, u64)> {
 fn read_gnu(header: &[u8; BLOCK_BYTES], input: &mut dyn Read) -> io::Result<(Extents, u64)> {
     let (mut extents, mut block, mut map) = (Extents::new(), *header, 386..482);
     loop {
-        for pair in block[map.clone()].chunks_exact(24).take_while(|pair| pair[0] != 0) {
+        for pair in block[map.clone()].as_chunks::<24>().0.iter().take_while(|pair| pair[0] != 0) {
             push(&mut extents, number(&pair[..12])?, number(&pair[12..])?)?;
         }
         if block[map.end] == 0 {

@@ -1,5 +1,6 @@
 //! Archives as common programs make them, and faulty ones. The tests need root.
 
+use std::assert_matches;
 use std::fs;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -71,7 +72,7 @@ impl Scene {
     #[track_caller]
     fn assert_refused(&self, command: &str, phrase: &str) {
         let error = self.import(&self.sh(command)).expect_err(command);
-        assert!(matches!(&error, ArchiveError::Invalid(text) if text.contains(phrase)), "{command}: {error:?}");
+        assert_matches!(&error, ArchiveError::Invalid(text) if text.contains(phrase), "{command}: {error:?}");
     }
 }
 
@@ -110,7 +111,7 @@ fn no_damage_of_a_compressed_archive_changes_a_file() {
         assert_eq!(scene.print("out", "ls -A; cat twin"), "twin\nold\n", "{program}");
 
         let broken = scene.extract(good[..40].chain(Broken), true).unwrap_err();
-        assert!(matches!(&broken, ArchiveError::Stream(error) if error.to_string() == "broken"), "{broken:?}");
+        assert_matches!(&broken, ArchiveError::Stream(error) if error.to_string() == "broken");
     }
     scene.extract(&scene.sh("tar -cJ -C in . ./twin")[..], true).unwrap();
     assert_eq!(scene.print("out", LISTING), scene.print("in", LISTING));

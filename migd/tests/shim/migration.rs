@@ -1,5 +1,6 @@
 //! Successful and aborted migrations.
 
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -123,7 +124,7 @@ fn a_target_that_dies_leaves_the_job_where_it_was() {
         eprintln!("killed after {wait_ms} ms: {outcome:?}");
         assert_nothing_left(&cluster.b);
         if cluster.store.owner().0 == "A" {
-            assert!(matches!(outcome, MigrationOutcome::Aborted { .. }), "{outcome:?}");
+            assert_matches!(outcome, MigrationOutcome::Aborted { .. });
             assert_runs(&source);
             let mut attached = source.attach(0, true, false);
             attached.read_until("100;");
@@ -174,12 +175,12 @@ fn a_connection_cut_anywhere_leaves_one_owner_that_runs() {
         let (owner, epoch) = cluster.store.owner();
         eprintln!("cut after {limit} of {whole} bytes: {owner} owns epoch {epoch}, {outcome:?}");
         if owner == "A" {
-            assert!(matches!(outcome, MigrationOutcome::Aborted { .. }), "{outcome:?}");
+            assert_matches!(outcome, MigrationOutcome::Aborted { .. });
             assert_eq!(source.status().epoch, epoch);
             assert_runs(&source);
             assert_nothing_left(&cluster.b);
         } else {
-            assert!(matches!(outcome, MigrationOutcome::Moved(_)), "{outcome:?}");
+            assert_matches!(outcome, MigrationOutcome::Moved(_));
             assert_eq!(target.wait_running(), epoch);
             assert_runs(&target);
             assert_nothing_left(&cluster.a);

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -154,7 +156,7 @@ fn a_flood_leaves_room_for_others() {
     let original: Vec<u8> = header.iter().copied().chain([7; 3000]).collect();
     let pieces = split(&original, 1300, 5);
     let last = pieces.iter().map(|piece| add(&mut fragments, NOW, piece)).fold(Added::Pending, |_, added| added);
-    assert!(matches!(last, Added::Whole(_)));
+    assert_matches!(last, Added::Whole(_));
     for source in 0..10u8 {
         header[15] = source;
         for identification in 0..2000 {

@@ -120,7 +120,7 @@ impl Options {
                 (3, 1) => options.window_scale = Some(body[0]),
                 (4, 0) => options.sack_permitted = true,
                 (5, 8 | 16 | 24 | 32) => {
-                    for block in body.chunks_exact(8) {
+                    for block in body.as_chunks::<8>().0 {
                         options.sack.push(word(block, 0), word(block, 4));
                     }
                 }

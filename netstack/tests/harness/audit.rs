@@ -318,7 +318,7 @@ fn check_acknowledgment(own: &mut End, other: &End, view: &View<'_>) -> Verdict 
     let Some(blocks) = view.option(5) else {
         return Ok(());
     };
-    for (index, block) in blocks.chunks_exact(8).enumerate() {
+    for (index, block) in blocks.as_chunks::<8>().0.iter().enumerate() {
         let word = |at: usize| u32::from_be_bytes([block[at], block[at + 1], block[at + 2], block[at + 3]]);
         let (Some(left), Some(right)) = (other.position(word(0)), other.position(word(4))) else {
             return Err("a SACK block before the SYN".into());

@@ -1,6 +1,7 @@
 //! Joining with the command that `migd cluster token` prints, expelling a node, and securing a cluster while jobs run.
 //! The daemon's cluster tests cover further cases, with more nodes and simulated jobs.
 
+use std::assert_matches;
 use std::io::{ErrorKind, Read, Write};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -94,7 +95,7 @@ fn a_home_node_resets_the_connections_of_a_job_on_an_expelled_node() {
     assert!(fixture.migd_output("A", &["cluster", "expel", "B"]).contains("expelled node B"));
     connection.set_read_timeout(Some(TIMEOUT)).expect("a time-out");
     let ended = uninterrupted(|| connection.read(&mut response));
-    assert!(matches!(&ended, Err(error) if error.kind() == ErrorKind::ConnectionReset), "{ended:?}");
+    assert_matches!(&ended, Err(error) if error.kind() == ErrorKind::ConnectionReset);
 }
 
 #[test]

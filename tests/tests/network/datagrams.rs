@@ -1,5 +1,6 @@
 //! Unmodified UDP servers migrate under IPv4 and IPv6 load. No datagram that reached the job is lost or duplicated.
 
+use std::assert_matches;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -102,7 +103,7 @@ runpy.run_path(sys.argv[0], run_name='__main__')";
         else {
             break;
         };
-        assert!(matches!(&obstacles[..], [only] if only.code == Obstacle::DOWNTIME_LIMIT), "{obstacles:?}");
+        assert_matches!(&obstacles[..], [only] if only.code == Obstacle::DOWNTIME_LIMIT, "{obstacles:?}");
         fixture.wait_until_empty("B");
         limit = limit * growth_percent / 100;
     }

@@ -1,5 +1,6 @@
 //! Outgoing connections, published ports and access rules, in a network that has no route to the jobs.
 
+use std::assert_matches;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::mpsc::{Receiver, channel};
@@ -181,7 +182,7 @@ fn outgoing_and_published_connections_survive_migrations() {
     exchange(&first, 22);
     exchange(&connect(&fixture, "client1", published[1]).unwrap(), 22);
     let echoed = (&streams[0]).write_all(b"?").and_then(|()| (&streams[0]).read(&mut [0]));
-    assert!(matches!(echoed.map_err(|error| error.kind()), Ok(1) | Err(ErrorKind::ConnectionReset)));
+    assert_matches!(echoed.map_err(|error| error.kind()), Ok(1) | Err(ErrorKind::ConnectionReset));
 }
 
 #[test]

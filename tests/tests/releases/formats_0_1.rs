@@ -1,6 +1,7 @@
 //! This release reads, with the right values, the files and messages of release 0.1.0 (see `fixtures/make`). Formats
 //! that are private to the daemon or the shim are tested in those crates.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
@@ -274,11 +275,11 @@ fn the_images_of_a_migration() {
     assert_eq!(descriptors.pipes[end.pipe as usize].data, [&b"in the pipe"[..]]);
     let Kind::Unix(socket) = &open(6).kind else { panic!("{:?}", open(6)) };
     assert_eq!(descriptors.sockets[*socket as usize].queue.len(), 1);
-    assert!(matches!(open(7).kind, Kind::Event { count: 7, semaphore: false }), "{:?}", open(7));
+    assert_matches!(open(7).kind, Kind::Event { count: 7, semaphore: false }, "{:?}", open(7));
     let Kind::Socket(datagrams) = &open(8).kind else { panic!("{:?}", open(8)) };
     assert_eq!(datagrams.queue.len(), 1, "{datagrams:?}");
-    assert!(matches!(open(9).kind, Kind::External(ExternalKey::Socket(_))), "{:?}", open(9));
-    assert!(matches!(&open(10).kind, Kind::Epoll { watches } if watches.len() == 2), "{:?}", open(10));
+    assert_matches!(open(9).kind, Kind::External(ExternalKey::Socket(_)), "{:?}", open(9));
+    assert_matches!(&open(10).kind, Kind::Epoll { watches } if watches.len() == 2, "{:?}", open(10));
 
     let mut net: NetImage = codec::from_slice(&sent.sections[&SectionKind::Net]).expect("the sockets");
     std::mem::take(&mut sent.precopied).complete(&mut net).expect("the preview has the idle socket");

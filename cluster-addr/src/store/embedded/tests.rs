@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 use crate::store::{Expect, KEY_MAX, VALUE_MAX};
 
@@ -20,7 +22,7 @@ fn failed_condition_writes_nothing_and_returns_the_current_value() {
     assert_eq!(second, Ok(Outcome::Conflict { key: "a".into(), found }));
     assert_eq!(backend.read("b"), Ok(None));
     assert_eq!(backend.write(&put("a", b"2").expect("a", Expect::Revision(1))), Ok(Outcome::Done(2)));
-    assert!(matches!(backend.write(&put("a", b"3").expect("a", Expect::Revision(1))), Ok(Outcome::Conflict { .. })));
+    assert_matches!(backend.write(&put("a", b"3").expect("a", Expect::Revision(1))), Ok(Outcome::Conflict { .. }));
 }
 
 #[test]
@@ -80,7 +82,7 @@ fn bad_requests_are_refused() {
         put("k", &vec![0; VALUE_MAX + 1]),
         put("k", b"1").put("k", vec![2]),
     ] {
-        assert!(matches!(backend.write(&bad), Err(StoreError::Invalid(_))));
+        assert_matches!(backend.write(&bad), Err(StoreError::Invalid(_)));
     }
 }
 
@@ -90,7 +92,7 @@ fn suspension_rejects_writes_and_seal_rejects_everything() {
     backend.write(&put("a", b"1")).expect("written");
     let mut watch = backend.subscribe("", 1).expect("watched");
     assert_eq!(backend.suspend_writes("just now").expect("held").entries.len(), 1);
-    assert!(matches!(backend.write(&put("b", b"1")), Err(StoreError::Unreachable(_))));
+    assert_matches!(backend.write(&put("b", b"1")), Err(StoreError::Unreachable(_)));
     backend.resume_writes();
     backend.write(&put("b", b"1")).expect("written");
     backend.suspend_writes("just now").expect("held");

@@ -93,6 +93,8 @@ pub(super) fn is_full(message: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn of(message: &str) -> Failure {
@@ -108,15 +110,15 @@ mod tests {
 
     #[test]
     fn only_known_rejections_count_as_not_applied() {
-        assert!(matches!(of("etcdserver: no leader"), Failure::NotApplied(_)));
-        assert!(matches!(of("etcdserver: request timed out"), Failure::MaybeApplied(_)));
-        assert!(matches!(of("etcdserver: leader changed"), Failure::MaybeApplied(_)));
-        assert!(matches!(of("transport is closing"), Failure::MaybeApplied(_)));
+        assert_matches!(of("etcdserver: no leader"), Failure::NotApplied(_));
+        assert_matches!(of("etcdserver: request timed out"), Failure::MaybeApplied(_));
+        assert_matches!(of("etcdserver: leader changed"), Failure::MaybeApplied(_));
+        assert_matches!(of("transport is closing"), Failure::MaybeApplied(_));
         for certain in ["permission denied", "user name is empty", "mvcc: required revision is a future revision"] {
-            assert!(matches!(of(&format!("etcdserver: {certain}")), Failure::Final(StoreError::Invalid(_))));
+            assert_matches!(of(&format!("etcdserver: {certain}")), Failure::Final(StoreError::Invalid(_)));
         }
-        assert!(matches!(of("etcdserver: corrupt cluster"), Failure::Final(StoreError::Storage(_))));
+        assert_matches!(of("etcdserver: corrupt cluster"), Failure::Final(StoreError::Storage(_)));
         let full = of("etcdserver: mvcc: database space exceeded");
-        assert!(matches!(full, Failure::Final(StoreError::Unknown(_))), "{full:?}");
+        assert_matches!(full, Failure::Final(StoreError::Unknown(_)));
     }
 }

@@ -1,5 +1,6 @@
 //! Retries, keep-alives and cancellation, tested against in-memory HTTP/2 servers with a paused clock.
 
+use std::assert_matches;
 use std::sync::Mutex;
 
 use bytes::Bytes;
@@ -133,7 +134,7 @@ async fn write_that_may_have_been_applied_is_not_resent() {
     for behavior in AMBIGUOUS {
         let (members, etcd) = Members::start(&[behavior, Behavior::Succeed]).await;
         let result = write(&etcd).await;
-        assert!(matches!(result, Err(StoreError::Unknown(_))), "{behavior:?}: {result:?}");
+        assert_matches!(result, Err(StoreError::Unknown(_)), "{behavior:?}: {result:?}");
         tokio::time::sleep(TOTAL_TIMEOUT).await;
         assert_eq!(members.receivers_of("Txn"), [0], "{behavior:?}");
         assert_eq!(write(&etcd).await, Ok(Outcome::Done(7)), "the next write goes to the other member");
@@ -152,7 +153,7 @@ async fn write_that_was_not_applied_fails_over() {
 #[tokio::test(start_paused = true)]
 async fn write_without_a_connection_is_unreachable_not_unknown() {
     let (_, etcd) = Members::start(&[Behavior::RefuseConnection, Behavior::HangConnecting]).await;
-    assert!(matches!(write(&etcd).await, Err(StoreError::Unreachable(_))));
+    assert_matches!(write(&etcd).await, Err(StoreError::Unreachable(_)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -174,7 +175,7 @@ async fn read_fails_over_after_any_failure() {
 #[tokio::test(start_paused = true)]
 async fn serializable_read_needs_no_leader() {
     let (_, etcd) = Members::start(&[Behavior::Reject("etcdserver: no leader")]).await;
-    assert!(matches!(etcd.list("").await, Err(StoreError::Unreachable(_))));
+    assert_matches!(etcd.list("").await, Err(StoreError::Unreachable(_)));
     assert!(etcd.list_serializable("").await.is_ok());
 }
 
@@ -192,7 +193,7 @@ async fn watch_from_a_future_revision_makes_the_caller_list_again() {
 async fn closed_connection_is_reopened() {
     let (members, etcd) = Members::start(&[Behavior::Disconnect]).await;
     for _ in 0..2 {
-        assert!(matches!(write(&etcd).await, Err(StoreError::Unknown(_))));
+        assert_matches!(write(&etcd).await, Err(StoreError::Unknown(_)));
     }
     assert_eq!(members.receivers_of("Txn"), [0, 0]);
 }

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 use crate::policy::{Motive, PolicyName};
 
@@ -121,7 +123,7 @@ fn migrations_in_progress_are_limited_and_counted() {
 fn a_large_job_moves_only_under_lasting_load_and_after_a_survey() {
     let mut rig = Rig::new(&["1", "2"], 11_000);
     assert_eq!(rig.next(90), []);
-    assert!(matches!(rig.stays()[..], [Stay::Costly(_), Stay::Costly(_)]));
+    assert_matches!(rig.stays()[..], [Stay::Costly(_), Stay::Costly(_)]);
     let planned = rig.next(20).remove(0);
     assert!(planned.needs_survey);
     rig.finish(&planned, Outcome::Surveyed { link_bytes_per_second: 55 * MB, file_bytes: 0 });
@@ -137,7 +139,7 @@ fn the_files_of_a_job_count_towards_its_cost() {
     assert!(planned.needs_survey);
     rig.finish(&planned, Outcome::Surveyed { link_bytes_per_second: 100 * MB, file_bytes: 10_000 * MB });
     assert_eq!(rig.next(60), []);
-    assert!(matches!(rig.stays()[..], [Stay::Forbidden(_), Stay::Costly(_)]));
+    assert_matches!(rig.stays()[..], [Stay::Forbidden(_), Stay::Costly(_)]);
 }
 
 #[test]
@@ -148,7 +150,7 @@ fn a_fast_writer_stays_if_its_downtime_would_exceed_the_limit() {
     let planned = rig.next(20).remove(0);
     rig.finish(&planned, Outcome::Surveyed { link_bytes_per_second: 100 * MB, file_bytes: 0 });
     assert_eq!(rig.next(60), []);
-    assert!(matches!(rig.stays()[..], [Stay::Downtime(..), Stay::Downtime(..)]));
+    assert_matches!(rig.stays()[..], [Stay::Downtime(..), Stay::Downtime(..)]);
     rig.rules.limits.forces_convergence = true;
     assert_eq!(rig.next(1).len(), 1);
 }

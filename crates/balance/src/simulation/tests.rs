@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::workload::{JobSpec, NodeSpec, Workload};
 use super::world::World;
 use super::*;
@@ -31,7 +33,7 @@ fn one_job_too_many_causes_one_migration_within_ten_seconds() {
             let (world, _) = run(nodes(count, cpus), jobs(cpus + 1), Strategy::Balance(policy));
             // Packing resumes when the first job has finished.
             let begun: Vec<_> = world.migrations.iter().map(|it| it.begun - START).filter(|at| *at < 310.0).collect();
-            assert!(matches!(begun[..], [..6.0]), "{policy}, {count} nodes of {cpus} CPUs: {begun:?}");
+            assert_matches!(begun[..], [..6.0], "{policy}, {count} nodes of {cpus} CPUs: {begun:?}");
             assert_eq!(run(nodes(count, cpus), jobs(cpus), Strategy::Balance(policy)).1.migrations, 0);
         }
     }

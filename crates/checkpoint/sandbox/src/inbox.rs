@@ -91,7 +91,7 @@ impl Receipt {
                 "a process didn't receive all of its descriptors; is its RLIMIT_NOFILE too low?",
             ));
         }
-        Ok(body.chunks_exact(4).map(|bytes| i32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]])).collect())
+        Ok(body.as_chunks::<4>().0.iter().map(|bytes| i32::from_ne_bytes(*bytes)).collect())
     }
 
     /// The number of the only fd.

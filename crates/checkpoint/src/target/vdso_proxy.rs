@@ -94,5 +94,5 @@ pub(crate) fn uses_vdso(layout: &ProcessLayout, live: &LiveProcess) -> bool {
 /// Looks up an entry of the auxiliary vector (getauxval(3)).
 fn auxiliary(vector: &[u8], wanted: u64) -> Option<u64> {
     let word = |bytes: &[u8]| bytes.try_into().map(u64::from_ne_bytes).ok();
-    vector.chunks_exact(16).find(|pair| word(&pair[..8]) == Some(wanted)).and_then(|pair| word(&pair[8..]))
+    vector.as_chunks::<16>().0.iter().find(|pair| word(&pair[..8]) == Some(wanted)).and_then(|pair| word(&pair[8..]))
 }

@@ -173,7 +173,7 @@ fn go() -> Outcome {
         .args([&program, &source])
         .env("CGO_ENABLED", "0")
         // The tests share the compiled standard library.
-        .env("GOCACHE", std::env::current_exe()?.with_file_name("go-cache"))
+        .env("GOCACHE", concat!(env!("CARGO_TARGET_TMPDIR"), "/go-cache"))
         .env("HOME", scratch.path())
         .status();
     ensure!(built.is_ok_and(|status| status.success()), "go build failed; this test needs the Go compiler");

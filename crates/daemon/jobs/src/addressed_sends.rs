@@ -5,7 +5,6 @@
 //! jobs, because each adds a few instructions to every send.
 
 use std::collections::HashSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports each shim's first such send.
 #[boxed]
-pub async fn watch(node: Arc<JobContext>) -> Infallible {
+pub async fn watch(node: Arc<JobContext>) -> ! {
     let (mut sends, mut reported) = (None, HashSet::new());
     loop {
         tokio::time::sleep(INTERVAL).await;

@@ -453,6 +453,7 @@ fn unreadable(job: &LocalJob, error: &io::Error) -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::net::Ipv4Addr;
 
     use api::{Exit, ExitFile, JobFile, JobSpec, NodeAddress};
@@ -503,6 +504,6 @@ mod tests {
         }
         assert!(attachment.events.try_recv().is_err(), "reported too early");
         status.send_modify(|status| status.is_released = true);
-        assert!(matches!(attachment.events.recv().await, Some(AttachEvent::Exited(seen)) if seen == exit));
+        assert_matches!(attachment.events.recv().await, Some(AttachEvent::Exited(seen)) if seen == exit);
     }
 }

@@ -5,7 +5,6 @@
 //! retries those that fail.
 
 use std::collections::{HashMap, HashSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -124,7 +123,7 @@ pub(crate) async fn retry(node: &Arc<JobContext>, job: &JobRecord) -> Result<(),
 
 /// Retries the lost jobs that failed to start. Only the first live node by name does this; each expires its receipts.
 #[boxed]
-pub async fn run(node: Arc<JobContext>) -> Infallible {
+pub async fn run(node: Arc<JobContext>) -> ! {
     let (mut attempts, mut tidied) = (HashMap::<JobId, (Instant, Duration)>::new(), Instant::now());
     let mut expired = Instant::now();
     loop {

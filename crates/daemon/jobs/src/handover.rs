@@ -5,7 +5,6 @@
 //! driver takes the job back.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ const SHIM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Watches the jobs with automatic failover.
 #[boxed]
-pub async fn run(node: Arc<JobContext>) -> Infallible {
+pub async fn run(node: Arc<JobContext>) -> ! {
     let mut watched = HashMap::<String, JoinHandle<()>>::new();
     loop {
         watched.retain(|_, task| !task.is_finished());

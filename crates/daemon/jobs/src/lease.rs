@@ -4,7 +4,6 @@
 //! term after the records were read and before the term is appointed. So those records are of this run, and the write
 //! fails once the next one has its claim.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,13 +57,13 @@ impl Keeper {
 
     /// Keeps the lease whenever the job has automatic failover. Drop this before the job gets another shim. `is_found`
     /// is whether an earlier daemon has started the shim.
-    pub(crate) async fn keep(&self, is_found: bool) -> Infallible {
+    pub(crate) async fn keep(&self, is_found: bool) -> ! {
         let mut is_known = !is_found;
         loop {
             is_known = is_known || self.recover().await;
             if !self.has_terms() && !is_auto(&self.job.handle.status()) {
                 if !self.job.handle.wait(Duration::MAX, is_auto).await {
-                    return std::future::pending().await;
+                    std::future::pending::<!>().await;
                 }
             } else if is_known {
                 tokio::select! {
@@ -101,7 +100,7 @@ impl Keeper {
         lease.state.is_empty() || serde_json::from_str(&lease.state).map(|holder| *self.holder() = holder).is_ok()
     }
 
-    async fn keep_renewing(&self) -> Infallible {
+    async fn keep_renewing(&self) -> ! {
         let mut is_armed = false;
         loop {
             let next = Instant::now() + TIMING.renew_interval();

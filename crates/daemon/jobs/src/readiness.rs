@@ -1,6 +1,5 @@
 //! Predicts whether a job of this node would fail over, with the checks that its failover makes. Changes nothing.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Keeps [`LocalJob::is_failover_blocked`] up to date.
 #[boxed]
-pub async fn run(node: Arc<JobContext>) -> Infallible {
+pub async fn run(node: Arc<JobContext>) -> ! {
     loop {
         tokio::time::sleep(TIMING.failover_interval * 3).await;
         blocked(&node).await;

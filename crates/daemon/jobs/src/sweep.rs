@@ -4,7 +4,6 @@
 //! and then enters the node in the [census].
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -27,7 +26,7 @@ const STRAY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Sweeps at the start, and then on request.
 #[boxed]
-pub async fn run(node: Arc<JobContext>) -> Infallible {
+pub async fn run(node: Arc<JobContext>) -> ! {
     loop {
         let mut backoff = Backoff::default();
         while !sweep(&node).await.inspect_err(|error| tracing::debug!(%error, "can't sweep yet")).unwrap_or(false) {

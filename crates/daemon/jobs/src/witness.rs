@@ -1,6 +1,5 @@
 //! Declares jobs lost whose leases have expired, and replaces them: the witness's side of [`lifecycle::lease`].
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +36,7 @@ pub fn renew(node: &JobContext, from: String, term: Term) -> bool {
 }
 
 #[boxed]
-pub async fn run(node: Arc<JobContext>) -> Infallible {
+pub async fn run(node: Arc<JobContext>) -> ! {
     let (mut is_due, mut searched, mut cut_off) = (false, Instant::now(), None);
     loop {
         sleep(CHECK_INTERVAL).await;

@@ -1,6 +1,5 @@
 //! Reports the state of the service to systemd, see sd_notify(3). Does nothing when no service manager listens.
 
-use std::convert::Infallible;
 use std::ffi::OsStr;
 use std::io;
 use std::os::linux::net::SocketAddrExt;
@@ -29,7 +28,7 @@ pub(crate) fn status(text: &str) {
 
 /// Shows systemd's watchdog that the runtime still schedules tasks. Returns at once if the unit has none.
 #[boxed]
-pub async fn feed_watchdog() -> Infallible {
+pub async fn feed_watchdog() -> ! {
     let timeout_us = std::env::var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok()).filter(|it| *it > 0);
     let Some(timeout) = timeout_us.map(std::time::Duration::from_micros) else { return std::future::pending().await };
     loop {

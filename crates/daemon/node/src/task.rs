@@ -1,6 +1,5 @@
 //! Starts and supervises tasks, and paces their retries.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -49,7 +48,7 @@ impl Supervisor {
     }
 
     /// Starts a task that must last as long as the daemon, and so can't return.
-    pub fn spawn_loop(&self, name: &'static str, future: impl Future<Output = Infallible> + Send + 'static) {
+    pub fn spawn_loop(&self, name: &'static str, future: impl Future<Output = !> + Send + 'static) {
         self.spawn(name, async { match future.await {} });
     }
 

@@ -3,7 +3,6 @@
 //! Every node asks periodically, and so learns which one can [take over](super::takeover). A backup is replaced only
 //! by a later one, and deleted only when it is forbidden or no longer needed.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -91,7 +90,7 @@ impl Keeper {
     }
 
     /// Refreshes or deletes the backup.
-    pub async fn run(mut self) -> Infallible {
+    pub async fn run(mut self) -> ! {
         loop {
             let (node, began) = (Arc::clone(&self.node), Instant::now());
             let result = match node.store.backend() {

@@ -1,6 +1,5 @@
 //! Heartbeats between nodes, and the node list that is derived from them.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -33,7 +32,7 @@ pub const UNENCRYPTED_WARNING: &str = "traffic between nodes is unencrypted, and
 
 /// Refreshes the node list and pings the nodes periodically; in a large cluster, only those that [`schedule`] chooses.
 ///
-pub async fn run(node: Arc<MembershipContext>) -> Infallible {
+pub async fn run(node: Arc<MembershipContext>) -> ! {
     let mut ticks = tokio::time::interval(TIMING.heartbeat_interval);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut list, mut topology) = (NodeListWatch::default(), topology_watch::Inputs::default());

@@ -1,6 +1,5 @@
 //! Keeps this node's view of admitted and expelled keys in sync with the store.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ use super::expel;
 const RETRY: Duration = Duration::from_millis(500);
 
 /// Watches the membership records and applies their changes.
-pub async fn watch(node: Arc<Node>) -> Infallible {
+pub async fn watch(node: Arc<Node>) -> ! {
     loop {
         if let Ok(cluster) = node.store.cluster()
             && let Err(error) = watch_once(&node, cluster).await

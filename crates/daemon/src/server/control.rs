@@ -1,6 +1,5 @@
 //! Serves `control.sock`, for the command line and the shims.
 
-use std::convert::Infallible;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -59,7 +58,7 @@ const REQUEST_BYTES: usize = 16 << 20;
 const INPUT_BYTES: u64 = 16 << 20;
 
 /// Accepts and serves connections.
-pub async fn serve(node: Arc<Daemon>, listener: UnixListener) -> Infallible {
+pub async fn serve(node: Arc<Daemon>, listener: UnixListener) -> ! {
     let (connections, arriving) = (Semaphore::new(CONNECTIONS_MAX), Semaphore::new(ARRIVING_MAX));
     let (connections, arriving) = (Arc::new(connections), Arc::new(arriving));
     let readers = Arc::new(Semaphore::new(READERS_MAX));

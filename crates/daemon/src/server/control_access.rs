@@ -111,8 +111,9 @@ fn is_in_group(stream: &UnixStream) -> io::Result<bool> {
     }
     Ok(stream.peer_cred()?.gid() == file.gid()
         || sys::socket::option(stream.as_fd(), SOL_SOCKET, SO_PEERGROUPS)?
-            .chunks_exact(size_of::<u32>())
-            .any(|group| group == file.gid().to_ne_bytes()))
+            .as_chunks()
+            .0
+            .contains(&file.gid().to_ne_bytes()))
 }
 
 /// Determines a client's access from its credentials.

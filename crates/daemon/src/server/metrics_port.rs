@@ -3,7 +3,6 @@
 //! Clients are not authenticated. So a connection carries one small request and has a deadline, the connections are
 //! limited as unidentified ones are on the peer port, and frequent requests share one collection.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,9 +41,9 @@ struct Exporter {
     latest: Mutex<Option<(Instant, Bytes)>>,
 }
 
-/// Serves the metrics at `address`. Returns only if there is none.
-pub async fn serve(node: Arc<MonitorContext>, address: Option<SocketAddr>) -> Infallible {
-    let Some(address) = address else { return std::future::pending().await };
+/// Serves the metrics at `address`. Without one, it waits forever.
+pub async fn serve(node: Arc<MonitorContext>, address: Option<SocketAddr>) -> ! {
+    let Some(address) = address else { std::future::pending::<!>().await };
     let listener = bind(address).await;
     tracing::info!(%address, "serving metrics");
     let (exporter, limits) =
@@ -94,7 +93,7 @@ async fn converse(exporter: Arc<Exporter>, stream: TcpStream) -> hyper::Result<(
     let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         let (exporter, is_found) = (Arc::clone(&exporter), request.uri().path() == "/metrics");
-        async move { Ok::<_, Infallible>(respond(exporter, is_found, is_read).await) }
+        async move { Ok::<_, !>(respond(exporter, is_found, is_read).await) }
     });
     let mut server = http1::Builder::new();
     server.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT).max_buf_size(REQUEST_BYTES);

@@ -1,6 +1,5 @@
 //! Serves the peer port, for other daemons.
 
-use std::convert::Infallible;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -79,7 +78,7 @@ enum Caller {
 }
 
 /// Accepts and serves connections.
-pub async fn serve(node: Arc<Daemon>, listener: TcpListener) -> Infallible {
+pub async fn serve(node: Arc<Daemon>, listener: TcpListener) -> ! {
     let limits = Arc::new(ConnectionLimits::default());
     loop {
         match listener.accept().await {

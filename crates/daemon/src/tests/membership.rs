@@ -1,5 +1,6 @@
 //! Join tokens, certificates and expelled nodes.
 
+use std::assert_matches;
 use std::time::SystemTime;
 
 use identity::Credentials;
@@ -145,7 +146,7 @@ async fn a_cluster_is_secured_while_its_jobs_run() {
     until(async || (!b.paths.root().join("identity/accepts-clear").exists()).then_some(())).await;
     let goal = next + 10;
     assert_eq!(read_output(&mut output, &mut next, goal).await, None, "the job goes on, and so does its output");
-    assert!(matches!(a.move_job("web", "B").await, MigrationEvent::Done(MigrationOutcome::Moved(_))));
+    assert_matches!(a.move_job("web", "B").await, MigrationEvent::Done(MigrationOutcome::Moved(_)));
     until(async || b.job("web").await.filter(|seen| seen.node == "B" && seen.id == job.id)).await;
     let refused = cluster.refusal("C", "C", &a, Enrollment::Open).await;
     assert!(refused.contains("migd cluster token"), "{refused}");

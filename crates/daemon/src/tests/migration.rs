@@ -1,5 +1,7 @@
 //! Migrations, their failures, and changes of ownership.
 
+use std::assert_matches;
+
 use super::*;
 
 #[tokio::test]
@@ -34,7 +36,7 @@ async fn a_job_is_listed_as_running_as_soon_as_its_move_returns() {
     let (a, _b) = cluster.pair().await;
     a.run("web", "reports late", "A").await.unwrap();
     let end = a.move_job("web", "B").await;
-    assert!(matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_))), "{end:?}");
+    assert_matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_)));
     let listed = a.job("web").await.unwrap();
     assert_eq!((listed.node.as_str(), listed.state), ("B", JobState::Running));
 }
@@ -50,7 +52,7 @@ async fn a_job_with_an_old_shim_moves_between_nodes_with_certificates() {
     let mut next = 0;
     read_output(&mut output, &mut next, 3).await;
     let end = b.move_job("web", "B").await;
-    assert!(matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_))), "{end:?}");
+    assert_matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_)));
     let goal = next + 10;
     assert_eq!(read_output(&mut output, &mut next, goal).await, None, "the stream goes on");
 }
@@ -62,7 +64,7 @@ async fn a_job_can_return_while_its_previous_shim_is_still_exiting() {
     let job = a.run("web", "ends slowly", "A").await.unwrap();
     for (epoch, name, node, other) in [(2, "B", &b, &a), (3, "A", &a, &b), (4, "B", &b, &a), (5, "A", &a, &b)] {
         let end = a.move_job("web", name).await;
-        assert!(matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_))), "{end:?}");
+        assert_matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_)));
         let runs = |job: &JobView| (job.node.as_str(), job.epoch, job.state) == (name, epoch, JobState::Running);
         until(async || node.job("web").await.filter(runs)).await;
         until(async || (!other.paths.job(&job.id).root().exists()).then_some(())).await;
@@ -76,10 +78,10 @@ async fn a_move_that_fails_leaves_the_job_where_it_was() {
     let (a, b) = cluster.pair().await;
     let job = a.run("web", "refuses", "A").await.unwrap();
     let end = a.move_job("web", "B").await;
-    assert!(matches!(end, MigrationEvent::Done(MigrationOutcome::Aborted { .. })), "{end:?}");
+    assert_matches!(end, MigrationEvent::Done(MigrationOutcome::Aborted { .. }));
     // Again at once, while the shim that refused it is still there.
     let end = a.move_job("web", "B").await;
-    assert!(matches!(end, MigrationEvent::Done(MigrationOutcome::Aborted { .. })), "{end:?}");
+    assert_matches!(end, MigrationEvent::Done(MigrationOutcome::Aborted { .. }));
     let seen = until(async || b.job("web").await.filter(|job| job.state == JobState::Running)).await;
     assert_eq!((seen.node.as_str(), seen.epoch), ("A", 1));
     until(async || (!b.paths.job(&job.id).root().exists()).then_some(())).await;

@@ -1,5 +1,7 @@
 //! A replicated store, with real etcd members.
 
+use std::assert_matches;
+
 use daemon_node::peer::protocol::EtcdEndpoint;
 use daemon_node::peer::{Peers, Trust};
 
@@ -38,9 +40,9 @@ async fn a_replicated_store_survives_the_loss_of_any_node() {
     // The first node dies. Jobs start and move as before.
     let first = a.kill();
     until(async || c.run("later", "prog", "C").await.ok()).await;
-    assert!(matches!(b.move_job("web", "C").await, MigrationEvent::Done(_)));
+    assert_matches!(b.move_job("web", "C").await, MigrationEvent::Done(_));
     let a = cluster.daemon("A", Some(first), JoinMode::Create { prefixes: Vec::new() }).await;
-    assert!(matches!(a.move_job("web", "A").await, MigrationEvent::Done(_)));
+    assert_matches!(a.move_job("web", "A").await, MigrationEvent::Done(_));
 
     // All are off at once, as after a power cut.
     let addresses = [a, b, c].map(Daemon::kill);

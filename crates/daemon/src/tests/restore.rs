@@ -1,5 +1,7 @@
 //! Restoring the store from a backup while jobs run.
 
+use std::assert_matches;
+
 use super::*;
 use crate::restore;
 
@@ -38,7 +40,7 @@ async fn a_backup_is_restored_on_another_node() {
     b.run("ends", "prog", "B").await.unwrap();
     let copy = a.backup().await;
     // The backup predates these changes.
-    assert!(matches!(b.move_job("moves", "C").await, MigrationEvent::Done(_)));
+    assert_matches!(b.move_job("moves", "C").await, MigrationEvent::Done(_));
     let later = c.run("later", "prog", "C").await.unwrap();
     b.kill_job("ends", 15).await.unwrap();
     until(async || b.jobs().await.jobs.iter().all(|job| job.name != "ends" || job.exit.is_some()).then_some(())).await;
@@ -89,7 +91,7 @@ async fn a_backup_revives_no_job_that_has_moved_or_was_removed() {
     b.run_for("removed", "prog", "B", true).await.unwrap();
     let shim = cluster.host.shims.lock().last().unwrap().clone();
     let copy = a.backup().await;
-    assert!(matches!(a.move_job("moved", "C").await, MigrationEvent::Done(_)));
+    assert_matches!(a.move_job("moved", "C").await, MigrationEvent::Done(_));
     b.lifecycle("removed", LifecycleRequest::Stop(StopOptions::default())).await.unwrap();
     b.client.call(&request::Remove::new("removed".into())).await.unwrap();
 

@@ -1,5 +1,7 @@
 //! Jobs and migrations while the cluster store is unreachable or has lost records.
 
+use std::assert_matches;
+
 use super::*;
 
 impl Daemon {
@@ -52,13 +54,13 @@ async fn a_job_keeps_running_if_its_record_vanishes_during_a_migration() {
             daemon_node::peer::Trust::load(&a.paths.root().join("no-identity")).unwrap(),
         );
         let done = peers.exchange::<StoreReply>(a.peer, &PeerRequest::Store(delete), STEP * 1000).await;
-        assert!(matches!(done, Ok(Ok(StoreResponse::Transact(Outcome::Done(_))))), "{done:?}");
+        assert_matches!(done, Ok(Ok(StoreResponse::Transact(Outcome::Done(_)))));
     };
     b.begin_endless_move(&job, "A").await;
     let shim = a.paths.job(&job.id).socket();
     forget().await;
     let reply = b.transfer(&job, 1, "B", "B").await;
-    assert!(matches!(reply, TransferReply::Unknown { .. }), "A may still get it: {reply:?}");
+    assert_matches!(reply, TransferReply::Unknown { .. }, "A may still get it: {reply:?}");
 
     Connection::connect(&shim).await.unwrap().send(&ShimRequest::Kill { signal: 9 }).await.unwrap();
     until(async || (b.transfer(&job, 1, "B", "B").await == TransferReply::Won { epoch: 2 }).then_some(())).await;
@@ -162,7 +164,7 @@ async fn without_the_store_local_jobs_work_and_transfers_stay_undecided() {
     let nodes = b.client.call(&request::Nodes::new()).await.unwrap();
     assert_eq!(nodes.nodes.iter().map(|node| node.alive).collect::<Vec<_>>(), [false, true]);
     let reply = b.transfer(&job, 1, "B", "A").await;
-    assert!(matches!(reply, TransferReply::Unknown { .. } | TransferReply::NotMade { .. }), "{reply:?}");
+    assert_matches!(reply, TransferReply::Unknown { .. } | TransferReply::NotMade { .. });
     assert_eq!(kind(b.run("more", "prog", "B").await.unwrap_err()), ErrorKind::Unavailable);
     b.kill_job("web", 15).await.unwrap();
     until(async || b.job("web").await.filter(|job| job.exit.is_some())).await;

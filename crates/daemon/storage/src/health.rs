@@ -4,7 +4,6 @@
 //! directory on a file server that hangs must not delay the guard of the managed volumes.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -68,7 +67,7 @@ pub fn start(node: &Arc<Node>) {
 }
 
 /// Repeats `step` in a thread until this future is dropped, and passes on its panic.
-async fn repeat(period: Duration, mut step: Box<dyn FnMut() + Send>) -> Infallible {
+async fn repeat(period: Duration, mut step: Box<dyn FnMut() + Send>) -> ! {
     let ((_wanted, dropped), (alive, died)) = (mpsc::channel::<()>(), oneshot::channel::<()>());
     let thread = std::thread::spawn(move || {
         let _alive = alive;

@@ -75,7 +75,7 @@ fn faulty_relay(server: String, bytes: u64, cuts: usize) -> (String, Arc<AtomicU
             std::thread::spawn(move || io::copy(&mut requests, &mut to_server));
             std::thread::spawn(move || {
                 let is_long = io::copy(&mut (&server).take(bytes), &mut &client).is_ok_and(|copied| copied == bytes);
-                if is_long && left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_err() {
+                if is_long && left.try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_err() {
                     let _ = io::copy(&mut &server, &mut &client);
                 }
                 client.shutdown(Shutdown::Both)

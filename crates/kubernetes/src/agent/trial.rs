@@ -48,7 +48,7 @@ pub async fn check_machine() -> anyhow::Result<()> {
 
 /// Runs a job that writes to a managed volume.
 pub async fn run_job(node: &str) -> anyhow::Result<()> {
-    let name = format!("trial-{:.12x}", Sha256::digest(node));
+    let name = format!("trial-{:.12}", hex::encode(Sha256::digest(node)));
     let trial = move || {
         let migd = |line: String| machine::run(daemon::program("migd"), &Vec::from_iter(line.split(' ')));
         let clean_up = || [format!("rm --force {name}"), format!("volume rm {name}")].map(migd);

@@ -34,7 +34,8 @@ pub struct Digest {
 
 impl Digest {
     pub fn of(pod: &Pod) -> Digest {
-        let hash = |(key, value): (&String, &String)| (key.clone(), format!("{:.16x}", Sha256::digest(value)));
+        let hash =
+            |(key, value): (&String, &String)| (key.clone(), format!("{:.16}", hex::encode(Sha256::digest(value))));
         let digest = |all: &Entries| all.iter().filter(|(key, _)| follows(key)).map(hash).collect();
         Digest { labels: digest(pod.labels()), annotations: digest(pod.annotations()) }
     }

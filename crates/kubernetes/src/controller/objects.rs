@@ -114,7 +114,7 @@ pub async fn publish(recorder: &Recorder, event: &Event, regarding: &ObjectRefer
 /// Publishes an event about a claim or a volume.
 pub async fn report(recorder: &Recorder, regarding: &ObjectReference, type_: EventType, reason: &str, note: String) {
     // The recorder would take an event that differs only in its note for a repetition.
-    let (reason, action) = (reason.to_owned(), format!("Reconcile-{:.8x}", Sha256::digest(&note)));
+    let (reason, action) = (reason.to_owned(), format!("Reconcile-{:.8}", hex::encode(Sha256::digest(&note))));
     publish(recorder, &Event { type_, reason, note: Some(note), action, secondary: None }, regarding).await;
 }
 

@@ -5,7 +5,6 @@
 
 mod messages;
 
-use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
@@ -65,7 +64,7 @@ struct Plugin {
 }
 
 impl Plugin {
-    async fn route(self: Arc<Self>, request: hyper::Request<Incoming>) -> Result<Response, Infallible> {
+    async fn route(self: Arc<Self>, request: hyper::Request<Incoming>) -> Result<Response, !> {
         let name = CSI_DRIVER.to_owned();
         Ok(match request.uri().path() {
             "/pluginregistration.Registration/GetInfo" => {

@@ -278,6 +278,8 @@ fn file_name(path: &Path) -> &str {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -302,8 +304,8 @@ mod tests {
         let replace = |path| volumes.replace("a", &volume(path), true).unwrap();
         assert_eq!(replace("empty-dir/cache"), Replacement::Mount(alias("/pod", "volumes/cache")));
         assert_eq!(replace("csi/pv/mount"), Replacement::Mount(alias("/claims/pv", "")));
-        assert!(matches!(replace("secret/keys"), Replacement::Projection(_)));
-        assert!(matches!(replace("nfs/files"), Replacement::Mount(RequestedSource::Bind(it)) if it.must_be_shared));
+        assert_matches!(replace("secret/keys"), Replacement::Projection(_));
+        assert_matches!(replace("nfs/files"), Replacement::Mount(RequestedSource::Bind(it)) if it.must_be_shared);
         assert!(volumes.replace("a", Path::new("/var/log"), true).unwrap_err().to_string().contains("node a"));
         let targets = Vec::from_iter(volumes.of_first_container().into_iter().map(|mount| mount.target));
         assert_eq!(targets, ["/claims/pv", "/pod", "/dev/shm"]);

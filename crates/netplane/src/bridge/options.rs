@@ -418,6 +418,8 @@ pub(super) fn all(options: &TcpOptions) -> Vec<TcpOption> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -429,7 +431,7 @@ mod tests {
             (libc::TCP_MAXSEG, 88, 87),
             (libc::TCP_USER_TIMEOUT, 0, -1),
         ] {
-            assert!(matches!(stack_option(libc::IPPROTO_TCP, name, good), Ok(Some(_))), "{name} {good}");
+            assert_matches!(stack_option(libc::IPPROTO_TCP, name, good), Ok(Some(_)), "{name} {good}");
             assert_eq!(stack_option(libc::IPPROTO_TCP, name, bad), Err(libc::EINVAL), "{name} {bad}");
         }
         assert_eq!(stack_option(libc::IPPROTO_TCP, 9999, 1), Ok(None));

@@ -54,8 +54,8 @@ impl Bridge {
         let header = self.read_bytes(call, call.args[1] + 16, 16).ok()?;
         let count = usize::try_from(word(&header[8..])?).ok().filter(|count| *count <= PARTS_MAX)?;
         let parts = self.read_bytes(call, word(&header)?, count * 16).ok()?;
-        let length = |part: &[u8]| usize::try_from(word(&part[8..])?).ok();
-        parts.chunks_exact(16).map(length).try_fold(0usize, |sum, length| sum.checked_add(length?))
+        let length = |part: &[u8; 16]| usize::try_from(word(&part[8..])?).ok();
+        parts.as_chunks::<16>().0.iter().map(length).try_fold(0usize, |sum, length| sum.checked_add(length?))
     }
 
     /// Whether the pair holds `wanted` bytes, or can't receive any more.

@@ -46,8 +46,8 @@ fn address(text: &str) -> Option<SocketAddr> {
         8 => IpAddr::V4(Ipv4Addr::from(word(0)?)),
         32 => {
             let mut bytes = [0; 16];
-            for (at, part) in bytes.chunks_exact_mut(4).enumerate() {
-                part.copy_from_slice(&word(at)?);
+            for (at, part) in bytes.as_chunks_mut::<4>().0.iter_mut().enumerate() {
+                *part = word(at)?;
             }
             IpAddr::V6(Ipv6Addr::from(bytes))
         }

@@ -16,9 +16,7 @@ pub(crate) fn flow_hash(seed: u64, source: SocketAddr, destination: SocketAddr) 
         match address {
             IpAddr::V4(address) => mix(address.to_bits()),
             IpAddr::V6(address) => {
-                address.octets().chunks_exact(4).for_each(|word| {
-                    mix(u32::from_be_bytes([word[0], word[1], word[2], word[3]]));
-                });
+                address.octets().as_chunks::<4>().0.iter().for_each(|word| mix(u32::from_be_bytes(*word)));
             }
         }
     }

@@ -178,9 +178,9 @@ fn syn_hash(packet: &[u8]) -> Option<u64> {
     }
     let ports_and_number = tcp.get(..8)?;
     // FNV-1a over words. Forcing collisions only gets an attacker's SYNs treated as retransmissions.
-    let words = addresses.chunks_exact(4).chain(ports_and_number.chunks_exact(4));
+    let words = addresses.as_chunks::<4>().0.iter().chain(ports_and_number.as_chunks().0);
     let hash = words.fold(0xcbf2_9ce4_8422_2325_u64, |hash, word| {
-        let word = u32::from_be_bytes([word[0], word[1], word[2], word[3]]);
+        let word = u32::from_be_bytes(*word);
         (hash ^ u64::from(word)).wrapping_mul(0x0000_0100_0000_01b3)
     });
     Some(hash ^ hash >> 29)

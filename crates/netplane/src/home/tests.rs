@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::thread::JoinHandle;
@@ -216,7 +217,7 @@ fn an_inactive_relay_gets_responses() {
     server.receive(&mut stack, &mut edge(), NOW);
     assert!(relay.fill(), "there is a response");
     let response = relay.incoming.next().expect("a frame").expect("that is sound");
-    assert!(matches!(response, Frame::Response { number: 3, response } if response.refusal.is_some()));
+    assert_matches!(response, Frame::Response { number: 3, response } if response.refusal.is_some());
 }
 
 /// The packets that have arrived, each one byte long.

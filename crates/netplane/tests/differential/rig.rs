@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::IpAddr;
 use std::os::fd::AsFd;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -227,10 +227,9 @@ impl Drop for Rig {
     }
 }
 
-/// Cargo builds examples next to the tests.
+/// Cargo puts the examples into a directory above the tests.
 fn netplane() -> PathBuf {
     let test = std::env::current_exe().expect("own path");
-    let path = test.parent().and_then(Path::parent).expect("target directory").join("examples/netplane");
-    assert!(path.exists(), "{} is missing: cargo build -p netplane --examples", path.display());
-    path
+    let path = test.ancestors().map(|directory| directory.join("examples/netplane")).find(|path| path.is_file());
+    path.expect("the example is missing: cargo build -p netplane --examples")
 }

@@ -91,12 +91,11 @@ fn ip(arguments: &[&str]) {
     assert!(status.success(), "ip {arguments:?}: {status}");
 }
 
-/// Cargo builds examples next to the tests.
+/// Cargo puts the examples into a directory above the tests.
 fn netplane() -> PathBuf {
     let test = std::env::current_exe().expect("own path");
-    let path = test.parent().and_then(Path::parent).expect("target directory").join("examples/netplane");
-    assert!(path.exists(), "{} is missing: cargo build -p netplane --examples", path.display());
-    path
+    let path = test.ancestors().map(|directory| directory.join("examples/netplane")).find(|path| path.is_file());
+    path.expect("the example is missing: cargo build -p netplane --examples")
 }
 
 fn program(name: &str) -> String {

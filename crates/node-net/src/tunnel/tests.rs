@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use sys::net::netlink::Route;
 
 use super::*;
@@ -41,7 +43,7 @@ fn only_tunnel_peers_are_routed_through_the_tunnel() {
         assert_eq!(netlink.link(DEVICE).unwrap().mtu, 1400);
         for job in ["10.77.0.5".parse().unwrap(), "fd77::5".parse().unwrap()] {
             let hop = hop_to(&mut netlink, &b, job).unwrap().unwrap();
-            assert!(matches!(hop, Hop::Neighbour { device, .. } if device == first.index), "{hop:?}");
+            assert_matches!(hop, Hop::Neighbour { device, .. } if device == first.index);
             netlink.replace_route(Route::host(job, 100), hop).unwrap();
         }
         assert_eq!(hop_to(&mut netlink, &c, [10, 77, 0, 5].into()).unwrap(), Some(Hop::Gateway([10, 99, 0, 3].into())));

@@ -385,7 +385,7 @@ impl SyscallBatch {
             thread.run(&registers).map_err(Error::Thread)?;
             let mut back = vec![0; bytes.len()];
             read(pid, region.data(), &mut back).map_err(Error::Thread)?;
-            for (index, (entry, call)) in back.chunks_exact(ENTRY).zip(calls).enumerate() {
+            for (index, (entry, call)) in back.as_chunks::<ENTRY>().0.iter().zip(calls).enumerate() {
                 let value = i64::from_ne_bytes(std::array::from_fn(|byte| entry[RESULT_AT + byte]));
                 if call.required
                     && let Err(source) = succeed(value)

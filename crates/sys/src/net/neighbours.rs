@@ -49,8 +49,8 @@ fn unsolicited_advertisement(mac: [u8; 6], address: Ipv6Addr) -> [u8; 86] {
     frame[80..86].copy_from_slice(&mac);
     // The checksum covers a pseudo-header (addresses, length, next header) and the message (RFC 4443, 2.3).
     let mut sum: u32 = u32::from(LENGTH) + u32::from(NEXT_HEADER_ICMPV6);
-    for pair in frame[22..].chunks_exact(2) {
-        sum += u32::from(u16::from_be_bytes([pair[0], pair[1]]));
+    for pair in frame[22..].as_chunks::<2>().0 {
+        sum += u32::from(u16::from_be_bytes(*pair));
     }
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
@@ -103,7 +103,7 @@ mod tests {
         assert_eq!(frame[58..62], [0x20, 0, 0, 0]);
         assert_eq!((&frame[22..38], &frame[62..78]), (&address.octets()[..], &address.octets()[..]));
         assert_eq!(frame[78..], [2, 1, 2, 0, 0, 0, 0, 9]);
-        let words = frame[22..].chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])));
+        let words = frame[22..].as_chunks::<2>().0.iter().map(|pair| u32::from(u16::from_be_bytes(*pair)));
         let sum = words.sum::<u32>() + 32 + 58;
         assert_eq!((sum & 0xffff) + (sum >> 16), 0xffff);
     }

@@ -58,8 +58,8 @@ impl CloneArguments {
             self.cgroup,
         ];
         let mut bytes = [0; 88];
-        for (chunk, word) in bytes.chunks_exact_mut(8).zip(words) {
-            chunk.copy_from_slice(&word.to_ne_bytes());
+        for (chunk, word) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(words) {
+            *chunk = word.to_ne_bytes();
         }
         bytes
     }

@@ -256,8 +256,8 @@ fn control_message(control: &mut [u8; 2048], kind: i32, values: &[i32]) -> usize
     control[..8].copy_from_slice(&length.to_ne_bytes());
     control[8..12].copy_from_slice(&libc::SOL_SOCKET.to_ne_bytes());
     control[12..16].copy_from_slice(&kind.to_ne_bytes());
-    for (place, value) in control[16..].chunks_exact_mut(4).zip(values) {
-        place.copy_from_slice(&value.to_ne_bytes());
+    for (place, value) in control[16..].as_chunks_mut::<4>().0.iter_mut().zip(values) {
+        *place = value.to_ne_bytes();
     }
     length.next_multiple_of(8)
 }
@@ -442,7 +442,7 @@ fn descriptors_in(control: &[u8]) -> Vec<OwnedFd> {
     let mut descriptors = Vec::new();
     each_control(control, |level, kind, body| {
         if (level, kind) == (libc::SOL_SOCKET, libc::SCM_RIGHTS) {
-            let numbers = body.chunks_exact(4).map(|word| i32::from_ne_bytes([word[0], word[1], word[2], word[3]]));
+            let numbers = body.as_chunks::<4>().0.iter().map(|word| i32::from_ne_bytes(*word));
             // recvmsg has installed these descriptors in this process, so take ownership.
             descriptors.extend(numbers.filter_map(|number| owned(number).ok()));
         }

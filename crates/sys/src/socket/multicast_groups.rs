@@ -51,8 +51,8 @@ fn read_filter(fd: BorrowedFd<'_>, interface: i32, group: IpAddr, room: u32) -> 
     if word(COUNT) > room {
         return read_filter(fd, interface, group, word(COUNT));
     }
-    let sources = buffer[LIST..].chunks_exact(STORAGE).take(word(COUNT) as usize);
-    Ok(Some(Sources { exclude: word(MODE) == EXCLUDE, addresses: sources.filter_map(read_address).collect() }))
+    let sources = buffer[LIST..].as_chunks::<STORAGE>().0.iter().take(word(COUNT) as usize);
+    Ok(Some(Sources { exclude: word(MODE) == EXCLUDE, addresses: sources.filter_map(|it| read_address(it)).collect() }))
 }
 
 /// Makes the socket a member of the group on this interface.

@@ -223,6 +223,7 @@ impl Read for Counted {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::os::unix::net::UnixStream;
 
     use super::*;
@@ -242,8 +243,8 @@ mod tests {
         for response in [Response::Done, Response::User(None), Response::Failed(failure)] {
             send(&mut theirs, &response).unwrap();
         }
-        assert!(matches!(connection.call(&Request::FindUser(Vec::new())), Ok(Response::User(None))));
+        assert_matches!(connection.call(&Request::FindUser(Vec::new())), Ok(Response::User(None)));
         write_much(&mut connection).unwrap();
-        assert!(matches!(write_much(&mut connection), Err(StorageError::File { side: Side::Remote, .. })));
+        assert_matches!(write_much(&mut connection), Err(StorageError::File { side: Side::Remote, .. }));
     }
 }

@@ -243,7 +243,7 @@ impl Volume {
                     }
                 }
                 // Changing an entry also changes its parent's mtime on the receiver.
-                let parent = entry.path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash);
+                let parent = entry.path.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
                 for folder in [&entry.path[..parent], &entry.path[..]] {
                     if let Some(entry) = self.directory(folder).map_err(Error::at(self.folder.shown(folder)))? {
                         directories.insert(folder.to_vec(), entry);

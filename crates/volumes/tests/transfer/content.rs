@@ -1,5 +1,6 @@
 //! The content and metadata that reach the target, and the bytes sent for them.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
@@ -221,7 +222,7 @@ fn a_cancelled_copy_leaves_nothing() {
             allowed = allowed.checked_sub(bytes).ok_or(std::io::ErrorKind::TimedOut)?;
             Ok(())
         });
-        assert!(matches!(link.transfer.round(), Err(volumes::StorageError::Cancelled(_))));
+        assert_matches!(link.transfer.round(), Err(volumes::StorageError::Cancelled(_)));
         link.abort();
         assert!(!b.root.join("srv").exists());
     });

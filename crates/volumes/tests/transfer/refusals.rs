@@ -1,5 +1,6 @@
 //! Data that a transfer must not modify.
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 
 use volumes::transfer::Conflict;
@@ -54,7 +55,7 @@ fn a_directory_in_use_is_refused() {
         let (a, b) = clones("echo text > file");
         let mut user = Python::in_directory(&b.data());
         user.run("file = open('file')");
-        assert!(matches!(refusal(&a, &b), Conflict::InUse(file, Some(_)) if file == path("file")));
+        assert_matches!(refusal(&a, &b), Conflict::InUse(file, Some(_)) if file == path("file"));
         user.run("file.close(); import socket; server = socket.socket(socket.AF_UNIX); server.bind('socket')");
         assert_eq!(refusal(&a, &b), Conflict::InUse(path("socket"), None));
         drop(user);

@@ -284,7 +284,8 @@ fn print_outcome(
         for obstacle in &first.obstacles {
             message += &format!("\n  {}\n    remedy: {}", sanitize(&obstacle.what), obstacle.remedy);
         }
-        failure::report(failure::REFUSED, &message, None);
+        // The outcome of the whole drain determines the exit status.
+        let _ = failure::report(failure::REFUSED, &message, None);
     }
     let left = count(report, DrainState::Waiting) + count(report, DrainState::Moving) + blocked.len();
     let state = if has_data { "runs no jobs, still has data," } else { "is empty" };

@@ -59,7 +59,8 @@ pub async fn undrain(target: &Target, args: UndrainArgs) -> anyhow::Result<ExitC
                 );
             }
             Ok(outcome) => {
-                report_refusal(&format!("job {} can't return to node {node}", job.name), &outcome);
+                // The remaining jobs determine the exit status.
+                let _ = report_refusal(&format!("job {} can't return to node {node}", job.name), &outcome);
                 remaining.push(json!({ "id": job.id, "name": job.name, "obstacles": outcome.obstacles() }));
             }
             Err(_) if !is_displaced(&client, &job, &node).await => {}

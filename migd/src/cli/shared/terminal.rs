@@ -1,6 +1,5 @@
 //! The user's terminal, while it is connected to a terminal in a job.
 
-use std::convert::Infallible;
 use std::io::{self, IsTerminal};
 
 use api::exec::{ExecRequest, WindowSize};
@@ -73,7 +72,7 @@ impl Drop for RawMode {
 }
 
 /// Keeps the size of a job's terminal equal to that of the user's. Never returns.
-pub async fn follow_window(client: &Client, job: &str, mut resized: Signal) -> Infallible {
+pub async fn follow_window(client: &Client, job: &str, mut resized: Signal) -> ! {
     loop {
         if let window @ Some(_) = window() {
             let request = request::Exec::new(job.to_owned(), ExecRequest::Console { window });
@@ -81,7 +80,7 @@ pub async fn follow_window(client: &Client, job: &str, mut resized: Signal) -> I
             let _ = client.call(&request).await;
         }
         if resized.recv().await.is_none() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
     }
 }

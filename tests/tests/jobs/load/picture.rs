@@ -50,7 +50,7 @@ fn generate_picture() {
 }
 
 fn svg(screen: &Screen) -> String {
-    let (rows, columns) = screen.size();
+    let (rows, columns) = (screen.size().0.get(), screen.size().1.get());
     let x = |column: u16| MARGIN + f64::from(column) * CELL.0;
     let y = |row: u16| MARGIN + f64::from(row) * CELL.1;
     let (width, height) = (x(columns) + MARGIN, y(rows) + MARGIN);

@@ -185,7 +185,7 @@ fn add_fired(process: u32, spent: &[Addition], injector: &mut dyn SyscallInjecto
         let mut fired: FxHashSet<(RawFd, u64)> = FxHashSet::default();
         for (epoll, events, call) in waits {
             let count = usize::try_from(results.get(call)?).unwrap_or(0).min(MAX_EVENTS);
-            for event in results.data(events, count * 12).chunks_exact(12) {
+            for event in results.data(events, count * 12).as_chunks::<12>().0 {
                 fired.insert((epoll, u64::from_ne_bytes(std::array::from_fn(|at| event[4 + at]))));
             }
         }

@@ -137,9 +137,10 @@ fn iovecs_left(pid: Pid, list: u64, count: u64, done: u64) -> io::Result<Option<
     };
     let mut bytes = vec![0; count * IOVEC_BYTES as usize];
     read(pid, list, &mut bytes)?;
-    let words = bytes.chunks_exact(8).map(|word| u64::from_ne_bytes(std::array::from_fn(|byte| word[byte])));
+    let words = bytes.as_chunks::<8>().0.iter().map(|word| u64::from_ne_bytes(*word));
     let words: Vec<u64> = words.collect();
-    let mut iovecs: VecDeque<(u64, u64)> = words.chunks_exact(2).map(|part| (part[0], part[1])).collect();
+    let mut iovecs: VecDeque<(u64, u64)> =
+        words.as_chunks::<2>().0.iter().map(|&[address, length]| (address, length)).collect();
     let mut done = done;
     while let Some((address, length)) = iovecs.pop_front() {
         if done < length {

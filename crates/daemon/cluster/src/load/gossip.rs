@@ -1,6 +1,5 @@
 //! Exchanges load information with other daemons ([`balance::gossip`]).
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -44,7 +43,7 @@ pub fn known(node: &LoadContext) -> Vec<KnownLoad> {
 
 /// Sends one request after each measurement.
 #[boxed]
-pub async fn run(node: Arc<LoadContext>) -> Infallible {
+pub async fn run(node: Arc<LoadContext>) -> ! {
     let mut samples = node.samples();
     let mut roster = None;
     loop {

@@ -114,6 +114,7 @@ fn list(file: PathBuf) -> Vec<u32> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::io::Read;
     use std::process::{Command, Stdio};
 
@@ -129,7 +130,7 @@ mod tests {
         let (resident, time) = (processes.resident(), processes.cpu_time());
         // This closes the shell's input.
         shim.wait().unwrap();
-        assert!(matches!(resident[..], [process] if process.pid != shim.id() && process.anonymous > 0), "{resident:?}");
+        assert_matches!(resident[..], [process] if process.pid != shim.id() && process.anonymous > 0, "{resident:?}");
         assert!(time.is_some() && processes.memory_bytes(&resident) == resident[0].anonymous + resident[0].shared);
         assert_eq!(processes.cpu_time(), None);
     }

@@ -1,7 +1,6 @@
 //! Measures the node and its jobs once per period.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,7 +20,7 @@ use super::processes::Processes;
 
 /// Publishes a [`Sample`] in each period.
 #[boxed]
-pub async fn run(node: Arc<LoadContext>) -> Infallible {
+pub async fn run(node: Arc<LoadContext>) -> ! {
     let mut sampler: Option<Sampler> = None;
     loop {
         let node = Arc::clone(&node);

@@ -5,7 +5,6 @@
 //! the heartbeats and the latest wins, so the role moves without the cluster store. If two nodes run their hooks at once,
 //! the network decides: the claimant's probes fail, and the other node's succeed.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -36,7 +35,7 @@ const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Finds out whether the network routes to this node, and takes the role over when the entry node fails.
 #[boxed]
-pub async fn watch(node: Arc<NetworkContext>) -> Infallible {
+pub async fn watch(node: Arc<NetworkContext>) -> ! {
     let (mut takeover, mut search) = (Takeover::default(), Search::default());
     loop {
         if node.reach() != Reach::Routed {

@@ -1,7 +1,6 @@
 //! Publishes the jobs' names for DNS: in a file that the shims' resolvers read, and to the network.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,16 +69,15 @@ async fn write_changes(paths: StatePaths, mut changes: watch::Receiver<Hosts>) {
 /// Serves the zone at these addresses. It needs neither the cluster nor its store. An address that can't be bound, for
 /// example because its interface isn't up yet, is tried again. Returns only if there is no address.
 #[boxed]
-pub async fn serve(node: Arc<Node>, addresses: Vec<SocketAddr>) -> Infallible {
+pub async fn serve(node: Arc<Node>, addresses: Vec<SocketAddr>) -> ! {
     let zone = Arc::new(ZoneFile::new(node.paths.names()));
-    let servers: JoinSet<Infallible> =
-        addresses.into_iter().map(|address| serve_at(address, Arc::clone(&zone))).collect();
+    let servers: JoinSet<!> = addresses.into_iter().map(|address| serve_at(address, Arc::clone(&zone))).collect();
     // This returns only if there is no address.
     servers.join_all().await;
     std::future::pending().await
 }
 
-async fn serve_at(address: SocketAddr, zone: Arc<ZoneFile>) -> Infallible {
+async fn serve_at(address: SocketAddr, zone: Arc<ZoneFile>) -> ! {
     let mut has_failed = false;
     loop {
         match Server::bind(address).await {

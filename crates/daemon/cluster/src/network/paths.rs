@@ -7,7 +7,6 @@
 //! The sender responds after it has sent the probe, so a slow machine delays a probe but doesn't make it fail.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -52,7 +51,7 @@ const TUNNEL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Probes the link from each new node, and the others now and then.
 #[boxed]
-pub async fn watch(node: Arc<NetworkContext>) -> Infallible {
+pub async fn watch(node: Arc<NetworkContext>) -> ! {
     // When each link is probed next, and the delay before that.
     let mut schedule: HashMap<String, (Instant, Duration)> = HashMap::new();
     let mut tick = TICK;

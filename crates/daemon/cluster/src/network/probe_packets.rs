@@ -114,7 +114,7 @@ fn packet(prefix: Ipv4Net, port: u16, nonce: Nonce) -> Vec<u8> {
     const UDP: u8 = 17;
     let (source, destination) = (prefix.network().octets(), prefix.broadcast().octets());
     let mut header = [&[0x45, 0, 0, 32, 0, 0, 0, 0, 1, UDP, 0, 0][..], &source, &destination].concat();
-    let sum: u32 = header.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
+    let sum: u32 = header.as_chunks::<2>().0.iter().map(|pair| u32::from(u16::from_be_bytes(*pair))).sum();
     // The ones' complement sum (RFC 1071) is the sum modulo 0xffff.
     header[10..12].copy_from_slice(&(0xffff - 1 - (sum - 1) % 0xffff).to_be_bytes()[2..]);
     let port = port.to_be_bytes();

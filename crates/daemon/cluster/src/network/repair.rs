@@ -5,7 +5,6 @@
 //! programs, sysctls and routes to other nodes. Each shim repairs its job's routes and announcements, because only it
 //! knows whether the job is migrating.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +36,7 @@ struct Damage {
 
 /// Repairs the network whenever necessary.
 #[boxed]
-pub async fn watch(node: Arc<NetworkContext>) -> Infallible {
+pub async fn watch(node: Arc<NetworkContext>) -> ! {
     let mut notices = notices(&*node.machine);
     loop {
         let damage = match tokio::time::timeout(PERIOD, next(&node, &mut notices)).await {

@@ -4,7 +4,6 @@
 //! better metric than [`node_net::links::REMOTE_METRIC`], so these routes need no coordination with local shims.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +27,7 @@ const ANNOUNCEMENTS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(30),
 
 /// Watches the job records and updates the routes.
 #[boxed]
-pub async fn watch(node: Arc<NetworkContext>) -> Infallible {
+pub async fn watch(node: Arc<NetworkContext>) -> ! {
     let names = Publisher::start(&node.paths);
     loop {
         if let Ok(cluster) = node.store.cluster()

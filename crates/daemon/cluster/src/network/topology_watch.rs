@@ -1,7 +1,6 @@
 //! Keeps the [topology](daemon_node::topology) up to date: which nodes share a link with this one, which nodes respond, and
 //! which link is the cluster's entry.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -128,7 +127,7 @@ fn describe(network: &NetworkContext, machine: &dyn Machine, member: Member) -> 
 
 /// Measures the path MTU to each other node periodically; in a large cluster, to a few at a time.
 #[boxed]
-pub async fn measure(node: Arc<NetworkContext>) -> Infallible {
+pub async fn measure(node: Arc<NetworkContext>) -> ! {
     let mut ticks = tokio::time::interval(MEASURE);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut round = 0;

@@ -1,6 +1,5 @@
 //! Renews this node's certificate long before it expires, and obtains the first one while the cluster is being secured.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -40,7 +39,7 @@ fn is_invalid(credentials: &Credentials) -> bool {
 
 /// Renews the certificate whenever that is due.
 #[boxed]
-pub async fn watch(node: Arc<Node>) -> Infallible {
+pub async fn watch(node: Arc<Node>) -> ! {
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut next_attempt = Instant::now();

@@ -1,6 +1,5 @@
 //! The nodes' labels: one record per node in the store, and a cache of them that a watch keeps current.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +28,7 @@ struct Record {
 
 /// Keeps the cache current.
 #[boxed]
-pub async fn watch(node: Arc<PlacementContext>) -> Infallible {
+pub async fn watch(node: Arc<PlacementContext>) -> ! {
     loop {
         if let Err(error) = watch_once(&node).await {
             tracing::debug!(%error, "can't watch the labels of the nodes");

@@ -10,7 +10,6 @@
 //! ([`daemon_node::store::client`]).
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -67,7 +66,7 @@ impl Joining {
 /// Restarts this node's etcd member whenever it exits. Never returns. This must start before the node joins its
 /// cluster, because joining needs a quorum.
 #[boxed]
-pub async fn supervise(node: Arc<Node>) -> Infallible {
+pub async fn supervise(node: Arc<Node>) -> ! {
     let member = node.store.etcd_member();
     member.remove_leftover_copy();
     loop {
@@ -84,7 +83,7 @@ pub async fn supervise(node: Arc<Node>) -> Infallible {
 /// The other nodes refuse such a member, so etcd can't tell it. They also refuse the direct connections that this node
 /// uses while its member runs. This must therefore start before the node joins its cluster, too.
 #[boxed]
-pub async fn watch_for_removal(node: Arc<Node>) -> Infallible {
+pub async fn watch_for_removal(node: Arc<Node>) -> ! {
     loop {
         tokio::time::sleep(INTERVAL).await;
         if node.store.is_unreachable()
@@ -126,7 +125,7 @@ async fn read_from_others(node: &Node, voters: Vec<SocketAddr>) -> Result<Option
 
 /// Maintains the configured number of replicas.
 #[boxed]
-pub async fn reconcile(node: Arc<Node>) -> Infallible {
+pub async fn reconcile(node: Arc<Node>) -> ! {
     let wanted = node.store.wanted_replicas();
     let (mut joining, mut last_shortage) = (Joining::default(), None);
     loop {

@@ -10,7 +10,6 @@
 
 mod choice;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -36,7 +35,7 @@ const BINDS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Starts the jobs' tasks.
 #[boxed]
-pub async fn run(node: Arc<JobContext>) -> Infallible {
+pub async fn run(node: Arc<JobContext>) -> ! {
     loop {
         for job in node.jobs.all().into_iter().filter(|job| job.status().phase == Phase::Running) {
             if let Some(setting) = setting_of(&job).filter(|_| job.standby().is_none()) {

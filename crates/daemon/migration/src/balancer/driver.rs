@@ -1,7 +1,6 @@
 //! Feeds the balancer with each measurement, and begins the migrations that it decides on.
 
 use std::cell::OnceCell;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +28,7 @@ const DRY_RUN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs the balancer.
 #[boxed]
-pub async fn run(node: Arc<BalancerContext>) -> Infallible {
+pub async fn run(node: Arc<BalancerContext>) -> ! {
     let mut samples = node.load.samples();
     let mut next_dry_run = Duration::ZERO;
     loop {
@@ -111,7 +110,7 @@ pub(crate) fn rules(node: &BalancerContext, setting: &BalanceSetting) -> Rules {
         limits
     };
     let mut rules = Rules::default();
-    rules.policy = Some(setting.policy).filter(|_| setting.mode != BalanceMode::Off);
+    rules.policy = (setting.mode != BalanceMode::Off).then_some(setting.policy);
     (rules.urgent_limits, rules.limits) = (limits(true), limits(false));
     rules
 }

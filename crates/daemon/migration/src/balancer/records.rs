@@ -1,6 +1,5 @@
 //! The store's records of the balancing setting and of lent nodes. Any node may write them, at an operator's request.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,7 +60,7 @@ pub(crate) async fn setting(store: &dyn ClusterStore) -> Result<BalanceSetting, 
 
 /// Follows the records. While the store is unreachable, the last setting applies.
 #[boxed]
-pub async fn watch(node: Arc<BalancerContext>) -> Infallible {
+pub async fn watch(node: Arc<BalancerContext>) -> ! {
     loop {
         if let Err(error) = watch_once(&node).await {
             tracing::debug!(%error, "can't watch the balancing setting");

@@ -554,7 +554,7 @@ impl Migration<'_> {
 /// The progress of a file copy that has sent `bytes` of about `total` in the time `elapsed`.
 fn file_progress(round: u32, bytes: u64, total: u64, elapsed: Duration) -> MigrationEvent {
     let mut rates = Rates::default();
-    rates.bytes_per_second = Some((bytes as f64 / elapsed.as_secs_f64()) as u64).filter(|_| bytes > 0);
+    rates.bytes_per_second = (bytes > 0).then_some((bytes as f64 / elapsed.as_secs_f64()) as u64);
     rates.time_left =
         rates.bytes_per_second.filter(|_| total > bytes).map(|rate| limits::transfer_time(total - bytes, rate));
     MigrationEvent::progress("files", Some(round), bytes, Some(total.max(bytes))).with_rates(rates)

@@ -79,12 +79,12 @@ fn append(path: &Path, line: &[u8]) -> io::Result<()> {
         fs::rename(path, older(path))?;
         (file, size) = (open()?, 0);
     }
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     if size > 0 {
         file.read_exact_at(&mut last, size - 1)?;
     }
     // A torn line must not take the next one with it.
-    let start: &[u8] = if last == [b'\n'] { b"" } else { b"\n" };
+    let start: &[u8] = if last == *b"\n" { b"" } else { b"\n" };
     file.write_all(&[start, line, b"\n"].concat())
 }
 

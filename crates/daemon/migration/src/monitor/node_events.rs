@@ -1,7 +1,6 @@
 //! Derives from this node's view of the cluster when nodes join, leave, go down and come up.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +23,7 @@ enum State {
 
 /// Reports the changes.
 #[boxed]
-pub async fn watch(node: Arc<Node>) -> Infallible {
+pub async fn watch(node: Arc<Node>) -> ! {
     let look = || {
         let others = node.members.all().into_iter().filter(|member| member.record.name != node.name);
         others.map(|member| (member.is_alive(), member.record.name)).map(|(is_up, name)| (name, is_up)).collect()

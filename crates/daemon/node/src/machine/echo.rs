@@ -111,7 +111,7 @@ impl EchoProbe {
 /// An IP packet with an echo request (RFC 792), whose data are the nonce and the sender.
 fn echo_request(from: Ipv4Addr, to: Ipv4Addr, nonce: [u8; 4], sender: Sender) -> Vec<u8> {
     let with_checksum = |mut bytes: Vec<u8>, at: usize| {
-        let sum: u32 = bytes.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
+        let sum: u32 = bytes.as_chunks::<2>().0.iter().map(|pair| u32::from(u16::from_be_bytes(*pair))).sum();
         let folded = (sum & 0xffff) + (sum >> 16);
         bytes[at..at + 2].copy_from_slice(&(!((folded + (folded >> 16)) as u16)).to_be_bytes());
         bytes

@@ -3,7 +3,6 @@
 //! A request to each shim would take most of the time of a long listing. So the shim of a job that has been running
 //! for a while sends its report whenever that changes.
 
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
@@ -136,7 +135,7 @@ impl LocalJob {
 /// Keeps the report of a job's shim up to date while the job runs, and emits the changes of its health. `is_launched` is
 /// whether the job has no earlier health. Never returns.
 #[boxed]
-pub async fn follow_reports(job: &LocalJob, events: &Events, is_launched: bool) -> Infallible {
+pub async fn follow_reports(job: &LocalJob, events: &Events, is_launched: bool) -> ! {
     let mut known = is_launched.then_some(HealthState::Starting);
     let mut on_report = |report: &ShimReport| {
         if let Some(health) = &report.health

@@ -93,7 +93,7 @@ impl Start<'_> {
             false => absence.is_lost && self.recovery.empty_volumes,
         };
         if is_dispensable {
-            return Ok(Some(Choice::Substitute(self.blank_for(Some(&volume).filter(|_| !is_own)).await?, stored)));
+            return Ok(Some(Choice::Substitute(self.blank_for((!is_own).then_some(&volume)).await?, stored)));
         }
         // The user has deleted the directory and asks for it again, which loses nothing if it has no other copy.
         if former.is_none() && absence.gap == Some(Gap::Deleted) && survey::one(node, &volume).await.is_nowhere() {

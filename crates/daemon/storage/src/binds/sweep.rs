@@ -1,6 +1,5 @@
 //! Finishes with the copies of binds that no job needs.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Repeats the write-backs that have failed, and deletes the copies of removed jobs.
 #[boxed]
-pub async fn run(node: Arc<StorageContext>) -> Infallible {
+pub async fn run(node: Arc<StorageContext>) -> ! {
     loop {
         for name in node.volumes.scratch_names().iter().filter(|name| Name::parse(name).is_some()) {
             if let Err(error) = sweep_one(&node, name).await {

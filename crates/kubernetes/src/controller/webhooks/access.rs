@@ -80,7 +80,7 @@ impl Access {
 
 /// The second part of a webhook's secret path.
 pub fn secret_part(webhook: &str, key: &[u8]) -> String {
-    format!("{:x}", Sha256::new_with_prefix(webhook).chain_update(key).finalize())
+    hex::encode(Sha256::new_with_prefix(webhook).chain_update(key).finalize())
 }
 
 /// Counts the connections of each client.

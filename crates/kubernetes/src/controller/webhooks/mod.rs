@@ -10,7 +10,6 @@ mod selection;
 mod support;
 mod validation;
 
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -146,11 +145,7 @@ impl Server {
             .await?)
     }
 
-    async fn respond(
-        &self,
-        request: Request<Incoming>,
-        has_certificate: bool,
-    ) -> Result<Response<Full<Bytes>>, Infallible> {
+    async fn respond(&self, request: Request<Incoming>, has_certificate: bool) -> Result<Response<Full<Bytes>>, !> {
         const TEXT: &str = "text/plain";
         let (head, body) = request.into_parts();
         let (status, kind, body) = match (head.uri.path(), self.access.webhook(head.uri.path(), has_certificate)) {

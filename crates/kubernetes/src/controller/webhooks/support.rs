@@ -207,6 +207,8 @@ fn is_local(profile: Option<&AppArmorProfile>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use serde_json::{Value, json};
 
     use super::*;
@@ -265,7 +267,7 @@ mod tests {
             (volume(claim("disk"), "/v", true), "ReadWriteOnce"),
         ] {
             let errors = check_spec(&spec).errors;
-            assert!(matches!(&errors[..], [error] if error.contains(expected)), "{spec}: {errors:?}");
+            assert_matches!(&errors[..], [error] if error.contains(expected), "{spec}: {errors:?}");
         }
     }
 

@@ -1,5 +1,6 @@
 //! Tests of a connection over the loopback interface.
 
+use std::assert_matches;
 use std::net::TcpListener;
 
 use handoff::message::Round;
@@ -41,7 +42,7 @@ fn the_reason_reaches_a_source_that_is_still_sending() {
     for key in [None, Some(&key)] {
         let (mut source, mut target) = connect(key);
         let aborting = std::thread::spawn(move || {
-            assert!(matches!(target.next(), Arrival::Frame(_)));
+            assert_matches!(target.next(), Arrival::Frame(_));
             target.send(&Message::RoundAck(Round { number: 1 })).unwrap();
             target.send(&Message::abort("the disk is full")).unwrap();
             target.flush().unwrap();
@@ -50,7 +51,7 @@ fn the_reason_reaches_a_source_that_is_still_sending() {
         while source.send_pages(2, 0, &vec![1; 1 << 20]).is_ok() {}
         aborting.join().unwrap();
         let frame = source.final_frame().expect("the reason");
-        assert!(matches!(frame.message(), Ok(Message::Abort(abort)) if abort.reason == "the disk is full"));
+        assert_matches!(frame.message(), Ok(Message::Abort(abort)) if abort.reason == "the disk is full");
     }
 }
 

@@ -305,6 +305,8 @@ impl Convergence {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -314,7 +316,7 @@ mod tests {
         // Half of its writes land ahead of the round, and half behind it.
         let round = Round { sent: 500 << 20, dirty: 250 << 20, duration: second, sending: second, ..Round::default() };
         assert_eq!(convergence.after_round(round), Step::Copy);
-        assert!(matches!(convergence.after_round(round), Step::Throttle { .. }));
+        assert_matches!(convergence.after_round(round), Step::Throttle { .. });
     }
 
     /// The steps after rounds that have each sent these megabytes of socket data, at 100 MB/s.

@@ -5,7 +5,6 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
-use aya_obj::btf::BtfFeatures;
 use aya_obj::generated::bpf_cmd::BPF_BTF_LOAD;
 use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_SK_STORAGE;
 use aya_obj::generated::bpf_prog_type::*;
@@ -217,8 +216,8 @@ fn create_map(map: &aya_obj::Map, entries: &[[Vec<u8>; 2]], types: Option<&Owned
 }
 
 fn load_types(elf: &mut aya_obj::Object) -> io::Result<OwnedFd> {
-    let features = BtfFeatures::new(true, true, true, true, true, true, true, true);
-    let types = elf.fixup_and_sanitize_btf(&features).map_err(io::Error::other)?;
+    // Every supported kernel has all features of BTF that the objects use.
+    let types = elf.fixup_and_sanitize_btf(|| Some(|_| true)).map_err(io::Error::other)?;
     let types = types.ok_or_else(|| mismatch("BTF"))?.to_bytes();
     // SAFETY: the kernel reads the stated number of bytes.
     unsafe { create(BPF_BTF_LOAD, [address(types.as_ptr()), 0, types.len() as u64]) }

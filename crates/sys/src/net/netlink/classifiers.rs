@@ -43,8 +43,8 @@ pub enum TcHook {
 /// `struct tcmsg`
 fn message(device: u32, handle: u32, parent: u32, info: u32) -> [u8; 20] {
     let mut body = [0; 20];
-    for (place, field) in body[4..].chunks_exact_mut(4).zip([device, handle, parent, info]) {
-        place.copy_from_slice(&field.to_ne_bytes());
+    for (place, field) in body[4..].as_chunks_mut::<4>().0.iter_mut().zip([device, handle, parent, info]) {
+        *place = field.to_ne_bytes();
     }
     body
 }

@@ -30,7 +30,7 @@ impl Netlink {
     /// The kernel's netlink error.
     pub fn add_forwarding_filter(&mut self, filter: &ForwardingFilter) -> io::Result<()> {
         // The blackhole rule is added last, so that allowed packets are never dropped.
-        for request in requests(filter, libc::RTM_NEWRULE, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL) {
+        for request in requests(filter, libc::RTM_NEWRULE, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL)? {
             match self.exchange(request, |_, _| {}) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 other => other?,
@@ -44,15 +44,15 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn delete_forwarding_filter(&mut self, filter: &ForwardingFilter) -> io::Result<()> {
-        for request in requests(filter, libc::RTM_DELRULE, NLM_F_ACK).into_iter().rev() {
+        for request in requests(filter, libc::RTM_DELRULE, NLM_F_ACK)?.into_iter().rev() {
             ignore_absent(self.exchange(request, |_, _| {}))?;
         }
         Ok(())
     }
 }
 
-fn requests(filter: &ForwardingFilter, kind: u16, flags: u16) -> Vec<Request> {
-    let Some(&(first, _)) = filter.networks.first() else { return Vec::new() };
+fn requests(filter: &ForwardingFilter, kind: u16, flags: u16) -> io::Result<Vec<Request>> {
+    let Some(&(first, _)) = filter.networks.first() else { return Ok(Vec::new()) };
     let request = |from: Option<&Network>, to: Option<&Network>, table, action, priority| {
         let mut message = RuleMessage::default();
         message.header.family = first.into();
@@ -60,7 +60,7 @@ fn requests(filter: &ForwardingFilter, kind: u16, flags: u16) -> Vec<Request> {
         message.header.dst_len = to.map_or(0, |(_, length)| *length);
         message.header.table = table;
         message.header.action = action;
-        message.attributes = vec![RuleAttribute::Iifname(filter.device.clone()), RuleAttribute::Priority(priority)];
+        message.attributes = vec![RuleAttribute::IifName(filter.device.clone()), RuleAttribute::Priority(priority)];
         message.attributes.extend(from.map(|(address, _)| RuleAttribute::Source(*address)));
         message.attributes.extend(to.map(|(address, _)| RuleAttribute::Destination(*address)));
         Request::typed(kind, flags, &message)
@@ -68,6 +68,6 @@ fn requests(filter: &ForwardingFilter, kind: u16, flags: u16) -> Vec<Request> {
     let allow = |from, to| request(from, to, libc::RT_TABLE_MAIN, RuleAction::ToTable, filter.priority);
     let to = filter.networks.iter().map(|network| allow(None, Some(network)));
     let from = filter.networks.iter().filter(|_| filter.both_ways).map(|network| allow(Some(network), None));
-    let drop = request(None, None, libc::RT_TABLE_UNSPEC, RuleAction::Blackhole, filter.priority + 1);
+    let drop = request(None, None, libc::RT_TABLE_UNSPEC, RuleAction::BlackHole, filter.priority + 1);
     to.chain(from).chain([drop]).collect()
 }

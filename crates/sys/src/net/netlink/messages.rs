@@ -3,6 +3,7 @@
 //! Requests for links, addresses, routes, rules and neighbours are built with `netlink_packet_route`. Responses are
 //! parsed here: that crate rejects a whole message if it can't decode one attribute, even one that migd doesn't use.
 
+use std::io;
 use std::net::IpAddr;
 
 use super::{Counters, Hop, Link, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, Route};
@@ -117,7 +118,7 @@ pub(super) fn link_message(index: u32, flags: LinkFlags, attributes: Vec<LinkAtt
 }
 
 /// A request to create a device of the kind that `info` names.
-pub(super) fn new_link(name: &str, info: Vec<LinkInfo>, mut attributes: Vec<LinkAttribute>) -> Request {
+pub(super) fn new_link(name: &str, info: Vec<LinkInfo>, mut attributes: Vec<LinkAttribute>) -> io::Result<Request> {
     attributes.extend([LinkAttribute::IfName(name.into()), LinkAttribute::LinkInfo(info)]);
     let message = link_message(0, LinkFlags::empty(), attributes);
     Request::typed(libc::RTM_NEWLINK, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL, &message)
@@ -162,10 +163,10 @@ impl Request {
     }
 
     /// A request whose body is a message of `netlink_packet_route`.
-    pub(super) fn typed(kind: u16, flags: u16, message: &impl Emitable) -> Request {
-        let mut body = vec![0; message.buffer_len()];
-        message.emit(&mut body);
-        Request::new(kind, flags, &body)
+    pub(super) fn typed(kind: u16, flags: u16, message: &impl Emitable) -> io::Result<Request> {
+        let mut body = Vec::new();
+        message.emit(&mut body).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+        Ok(Request::new(kind, flags, &body))
     }
 
     pub(super) fn attribute(&mut self, kind: u16, value: &[u8]) {
@@ -184,7 +185,7 @@ impl Request {
     }
 }
 
-pub(super) fn route_request(kind: u16, flags: u16, route: Route, hop: Option<Hop>) -> Request {
+pub(super) fn route_request(kind: u16, flags: u16, route: Route, hop: Option<Hop>) -> io::Result<Request> {
     let mut message = RouteMessage::default();
     message.header.address_family = route.destination.into();
     message.header.destination_prefix_length = route.prefix_length;
@@ -205,7 +206,7 @@ pub(super) fn route_request(kind: u16, flags: u16, route: Route, hop: Option<Hop
 /// Sets a new route's next hop. With `None`, for a deletion, the message matches any scope, protocol and type.
 pub(super) fn set_hop(message: &mut RouteMessage, hop: Option<Hop>) {
     let Some(hop) = hop else {
-        message.header.scope = RouteScope::NoWhere;
+        message.header.scope = RouteScope::Nowhere;
         return;
     };
     message.header.protocol = RouteProtocol::Static;
@@ -215,7 +216,7 @@ pub(super) fn set_hop(message: &mut RouteMessage, hop: Option<Hop>) {
         Hop::Gateway(gateway) => message.attributes.push(RouteAttribute::Gateway(gateway.into())),
         Hop::Nowhere => {}
         Hop::Neighbour { device, address } => {
-            message.header.flags = RouteFlags::Onlink;
+            message.header.flags = RouteFlags::OnLink;
             let same_family = message.header.address_family == address.into();
             let gateway =
                 if same_family { RouteAttribute::Gateway(address.into()) } else { RouteAttribute::Via(address.into()) };
@@ -224,7 +225,7 @@ pub(super) fn set_hop(message: &mut RouteMessage, hop: Option<Hop>) {
     }
 }
 
-pub(super) fn proxy_request(kind: u16, flags: u16, index: u32, address: IpAddr) -> Request {
+pub(super) fn proxy_request(kind: u16, flags: u16, index: u32, address: IpAddr) -> io::Result<Request> {
     let mut message = neighbour(address.into(), index, NeighbourState::Permanent, NeighbourFlags::Proxy);
     message.attributes.push(NeighbourAttribute::Destination(address.into()));
     Request::typed(kind, flags, &message)

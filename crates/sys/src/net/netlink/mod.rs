@@ -212,7 +212,7 @@ impl Netlink {
     fn get_link(&mut self, index: u32, attributes: Vec<LinkAttribute>) -> io::Result<Option<Link>> {
         let message = link_message(index, LinkFlags::empty(), attributes);
         let mut found = None;
-        let result = self.exchange(Request::typed(libc::RTM_GETLINK, NLM_F_ACK, &message), |kind, body| {
+        let result = self.exchange(Request::typed(libc::RTM_GETLINK, NLM_F_ACK, &message)?, |kind, body| {
             if kind == libc::RTM_NEWLINK {
                 found = parse_link(body);
             }
@@ -228,7 +228,7 @@ impl Netlink {
     /// # Errors
     /// [`io::ErrorKind::AlreadyExists`] when the name is taken; otherwise the kernel's error.
     pub fn add_bridge(&mut self, name: &str) -> io::Result<()> {
-        self.exchange(new_link(name, vec![LinkInfo::Kind(InfoKind::Bridge)], Vec::new()), |_, _| {})
+        self.exchange(new_link(name, vec![LinkInfo::Kind(InfoKind::Bridge)], Vec::new())?, |_, _| {})
     }
 
     /// Creates a veth pair: `name` in this namespace, `peer_name` in `peer_namespace`.
@@ -237,8 +237,11 @@ impl Netlink {
     /// [`io::ErrorKind::AlreadyExists`] when a name is taken; otherwise the kernel's error.
     pub fn add_veth(&mut self, name: &str, peer_name: &str, peer_namespace: BorrowedFd<'_>) -> io::Result<()> {
         let peer = vec![LinkAttribute::IfName(peer_name.into()), LinkAttribute::NetNsFd(peer_namespace.as_raw_fd())];
-        let data = InfoData::Veth(InfoVeth::Peer(link_message(0, LinkFlags::empty(), peer)));
-        self.exchange(new_link(name, vec![LinkInfo::Kind(InfoKind::Veth), LinkInfo::Data(data)], Vec::new()), |_, _| {})
+        let data = InfoData::Veth(vec![InfoVeth::Peer(link_message(0, LinkFlags::empty(), peer))]);
+        self.exchange(
+            new_link(name, vec![LinkInfo::Kind(InfoKind::Veth), LinkInfo::Data(data)], Vec::new())?,
+            |_, _| {},
+        )
     }
 
     /// Deletes a device. For a veth device this also deletes its peer.
@@ -247,7 +250,7 @@ impl Netlink {
     /// The kernel's netlink error.
     pub fn delete_link(&mut self, index: u32) -> io::Result<()> {
         let message = link_message(index, LinkFlags::empty(), Vec::new());
-        self.exchange(Request::typed(libc::RTM_DELLINK, NLM_F_ACK, &message), |_, _| {})
+        self.exchange(Request::typed(libc::RTM_DELLINK, NLM_F_ACK, &message)?, |_, _| {})
     }
 
     /// Makes the device a port of a bridge.
@@ -280,12 +283,12 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn set_noarp(&mut self, index: u32) -> io::Result<()> {
-        self.set_link(index, LinkFlags::Noarp, Vec::new())
+        self.set_link(index, LinkFlags::NoArp, Vec::new())
     }
 
     /// Sets these flags and attributes of a device.
     fn set_link(&mut self, index: u32, flags: LinkFlags, attributes: Vec<LinkAttribute>) -> io::Result<()> {
-        self.exchange(Request::typed(libc::RTM_NEWLINK, NLM_F_ACK, &link_message(index, flags, attributes)), |_, _| {})
+        self.exchange(Request::typed(libc::RTM_NEWLINK, NLM_F_ACK, &link_message(index, flags, attributes))?, |_, _| {})
     }
 
     /// Adds an address to the device; an address that is there already is not an error. An IPv6 address gets no
@@ -297,13 +300,13 @@ impl Netlink {
     pub fn add_address(&mut self, index: u32, address: IpAddr, prefix_length: u8) -> io::Result<()> {
         let mut message = address_message(index, address, prefix_length);
         match address {
-            IpAddr::V6(_) => message.header.flags = AddressHeaderFlags::Nodad,
+            IpAddr::V6(_) => message.header.flags = AddressHeaderFlags::NoDad,
             // Link scope keeps the kernel from choosing it as the source address for off-link packets.
             IpAddr::V4(address) if address.is_link_local() => message.header.scope = AddressScope::Link,
             IpAddr::V4(_) => {}
         }
         message.attributes.push(AddressAttribute::Address(address));
-        self.exchange(Request::typed(libc::RTM_NEWADDR, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, &message), |_, _| {})
+        self.exchange(Request::typed(libc::RTM_NEWADDR, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, &message)?, |_, _| {})
     }
 
     /// The prefixes of bridges whose ports are only veth and TUN/TAP devices. These serve local containers and virtual
@@ -372,7 +375,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn delete_address(&mut self, index: u32, address: IpAddr, prefix_length: u8) -> io::Result<()> {
-        let request = Request::typed(libc::RTM_DELADDR, NLM_F_ACK, &address_message(index, address, prefix_length));
+        let request = Request::typed(libc::RTM_DELADDR, NLM_F_ACK, &address_message(index, address, prefix_length))?;
         match self.exchange(request, |_, _| {}) {
             Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => Ok(()),
             other => other,
@@ -384,7 +387,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn replace_route(&mut self, route: Route, hop: Hop) -> io::Result<()> {
-        let request = route_request(libc::RTM_NEWROUTE, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, route, Some(hop));
+        let request = route_request(libc::RTM_NEWROUTE, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, route, Some(hop))?;
         self.exchange(request, |_, _| {})
     }
 
@@ -394,7 +397,7 @@ impl Netlink {
     /// The kernel's netlink error.
     pub fn add_route(&mut self, route: Route, hop: Hop) -> io::Result<bool> {
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
-        let request = route_request(libc::RTM_NEWROUTE, flags, route, Some(hop));
+        let request = route_request(libc::RTM_NEWROUTE, flags, route, Some(hop))?;
         match self.exchange(request, |_, _| {}) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
             other => other.map(|()| true),
@@ -406,7 +409,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn delete_route(&mut self, route: Route) -> io::Result<()> {
-        let request = route_request(libc::RTM_DELROUTE, NLM_F_ACK, route, None);
+        let request = route_request(libc::RTM_DELROUTE, NLM_F_ACK, route, None)?;
         ignore_absent(self.exchange(request, |_, _| {}))
     }
 
@@ -415,7 +418,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn add_proxy(&mut self, index: u32, address: IpAddr) -> io::Result<()> {
-        let request = proxy_request(libc::RTM_NEWNEIGH, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, index, address);
+        let request = proxy_request(libc::RTM_NEWNEIGH, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, index, address)?;
         self.exchange(request, |_, _| {})
     }
 
@@ -424,7 +427,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn delete_proxy(&mut self, index: u32, address: IpAddr) -> io::Result<()> {
-        let request = proxy_request(libc::RTM_DELNEIGH, NLM_F_ACK, index, address);
+        let request = proxy_request(libc::RTM_DELNEIGH, NLM_F_ACK, index, address)?;
         ignore_absent(self.exchange(request, |_, _| {}))
     }
 

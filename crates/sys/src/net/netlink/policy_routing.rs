@@ -38,10 +38,10 @@ impl Netlink {
     pub fn set_policy_route(&mut self, policy: &PolicyRoute, former: Option<&PolicyRoute>) -> io::Result<()> {
         // Add the routes before the rules that select them, so that no packet is misrouted.
         for (network, hop) in policy.routes() {
-            self.exchange(policy.route(libc::RTM_NEWROUTE, network, Some(hop)), |_, _| {})?;
+            self.exchange(policy.route(libc::RTM_NEWROUTE, network, Some(hop))?, |_, _| {})?;
         }
         for selector in policy.selectors() {
-            match self.exchange(policy.rule(libc::RTM_NEWRULE, selector), |_, _| {}) {
+            match self.exchange(policy.rule(libc::RTM_NEWRULE, selector)?, |_, _| {}) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 other => other?,
             }
@@ -61,12 +61,12 @@ impl Netlink {
         // Delete in reverse order, so that exceptions keep using the main table throughout.
         for selector in former.selectors().into_iter().rev() {
             if !kept.is_some_and(|kept| kept.selectors().contains(&selector)) {
-                ignore_absent(self.exchange(former.rule(libc::RTM_DELRULE, selector), |_, _| {}))?;
+                ignore_absent(self.exchange(former.rule(libc::RTM_DELRULE, selector)?, |_, _| {}))?;
             }
         }
         for (network, _) in former.routes() {
             if !kept.is_some_and(|kept| kept.routes().any(|(other, _)| other == network)) {
-                ignore_absent(self.exchange(former.route(libc::RTM_DELROUTE, network, None), |_, _| {}))?;
+                ignore_absent(self.exchange(former.route(libc::RTM_DELROUTE, network, None)?, |_, _| {}))?;
             }
         }
         Ok(())
@@ -89,7 +89,7 @@ impl PolicyRoute {
         everywhere.into_iter().zip(self.hops).filter_map(|(network, hop)| Some((network, hop?)))
     }
 
-    fn route(&self, kind: u16, to: Network, hop: Option<Hop>) -> Request {
+    fn route(&self, kind: u16, to: Network, hop: Option<Hop>) -> io::Result<Request> {
         let mut message = RouteMessage::default();
         message.header.address_family = to.0.into();
         message.attributes = vec![RouteAttribute::Table(self.table), RouteAttribute::Priority(self.priority)];
@@ -98,7 +98,7 @@ impl PolicyRoute {
         Request::typed(kind, flags, &message)
     }
 
-    fn rule(&self, kind: u16, (from, to): Selector) -> Request {
+    fn rule(&self, kind: u16, (from, to): Selector) -> io::Result<Request> {
         let (table, priority) = match to {
             Some(_) => (libc::RT_TABLE_MAIN.into(), self.priority.saturating_sub(1)),
             None => (self.table, self.priority),

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::IpAddr;
 
-use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteMetricLock};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
 use super::messages::{Attributes, Request, family, ip_address, octets, set_hop, word};
@@ -103,12 +103,15 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn replace_route_in(&mut self, table: u32, route: Route, hop: Hop, mtu: Option<u32>) -> io::Result<()> {
-        /// `1 << RTAX_MTU`. IPv6 forwarding ignores an MTU that isn't locked.
-        const LOCK_MTU: u32 = 1 << 2;
         let mut message = route_message(table, route, Some(hop));
-        let metrics = |mtu| RouteAttribute::Metrics(vec![RouteMetric::Lock(LOCK_MTU), RouteMetric::Mtu(mtu)]);
+        // IPv6 forwarding ignores an MTU that isn't locked.
+        let metrics =
+            |mtu| RouteAttribute::Metrics(vec![RouteMetric::Lock(RouteMetricLock::Mtu), RouteMetric::Mtu(mtu)]);
         message.attributes.extend(mtu.map(metrics));
-        self.exchange(Request::typed(libc::RTM_NEWROUTE, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, &message), |_, _| {})
+        self.exchange(
+            Request::typed(libc::RTM_NEWROUTE, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE, &message)?,
+            |_, _| {},
+        )
     }
 
     /// Removes a route from the given table; a missing route is not an error.
@@ -116,7 +119,7 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn delete_route_in(&mut self, table: u32, route: Route) -> io::Result<()> {
-        let request = Request::typed(libc::RTM_DELROUTE, NLM_F_ACK, &route_message(table, route, None));
+        let request = Request::typed(libc::RTM_DELROUTE, NLM_F_ACK, &route_message(table, route, None))?;
         ignore_absent(self.exchange(request, |_, _| {}))
     }
 
@@ -140,10 +143,10 @@ impl Netlink {
 
     fn set_rule(&mut self, rule: &RuleMessage, is_present: bool) -> io::Result<()> {
         if !is_present {
-            return ignore_absent(self.exchange(Request::typed(libc::RTM_DELRULE, NLM_F_ACK, rule), |_, _| {}));
+            return ignore_absent(self.exchange(Request::typed(libc::RTM_DELRULE, NLM_F_ACK, rule)?, |_, _| {}));
         }
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
-        match self.exchange(Request::typed(libc::RTM_NEWRULE, flags, rule), |_, _| {}) {
+        match self.exchange(Request::typed(libc::RTM_NEWRULE, flags, rule)?, |_, _| {}) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             other => other,
         }

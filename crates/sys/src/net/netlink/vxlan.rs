@@ -16,7 +16,6 @@ use netlink_packet_route::neighbour::{NeighbourFlags, NeighbourState};
 const NDA_DST: u16 = 1;
 const NDA_LLADDR: u16 = 2;
 const NTF_PROXY: u8 = 0x08;
-const NUD_NOARP: u16 = 0x40;
 const NUD_PERMANENT: u16 = 0x80;
 
 /// A VXLAN device.
@@ -47,7 +46,7 @@ impl Netlink {
             vec![InfoVxlan::Id(vxlan.id), local, InfoVxlan::Learning(false), InfoVxlan::Port(vxlan.local.port())];
         let info = vec![LinkInfo::Kind(InfoKind::Vxlan), LinkInfo::Data(InfoData::Vxlan(data))];
         let attributes = vec![LinkAttribute::Address(vxlan.ethernet.into()), LinkAttribute::Mtu(vxlan.mtu)];
-        self.exchange(new_link(name, info, attributes), |_, _| {})
+        self.exchange(new_link(name, info, attributes)?, |_, _| {})
     }
 
     /// Sends frames for a hardware address to the machine at `remote`.
@@ -55,12 +54,12 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn set_fdb_entry(&mut self, device: u32, ethernet: [u8; 6], remote: SocketAddr) -> io::Result<()> {
-        let state = NeighbourState::Other(NUD_NOARP | NUD_PERMANENT);
+        let state = NeighbourState::NoArp | NeighbourState::Permanent;
         let mut message = neighbour(AddressFamily::Bridge, device, state, NeighbourFlags::Own);
         message.attributes =
             vec![LinkLayerAddress(ethernet.into()), Destination(remote.ip().into()), Port(remote.port())];
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-        self.exchange(Request::typed(libc::RTM_NEWNEIGH, flags, &message), |_, _| {})
+        self.exchange(Request::typed(libc::RTM_NEWNEIGH, flags, &message)?, |_, _| {})
     }
 
     /// Removes the FDB entry of a hardware address; a missing entry is not an error.
@@ -70,7 +69,7 @@ impl Netlink {
     pub fn delete_fdb_entry(&mut self, device: u32, ethernet: [u8; 6]) -> io::Result<()> {
         let mut message = neighbour(AddressFamily::Bridge, device, NeighbourState::None, NeighbourFlags::Own);
         message.attributes.push(LinkLayerAddress(ethernet.into()));
-        ignore_absent(self.exchange(Request::typed(libc::RTM_DELNEIGH, NLM_F_ACK, &message), |_, _| {}))
+        ignore_absent(self.exchange(Request::typed(libc::RTM_DELNEIGH, NLM_F_ACK, &message)?, |_, _| {}))
     }
 
     /// Adds a permanent neighbour entry, so that the address needs no ARP or neighbour discovery.
@@ -81,7 +80,7 @@ impl Netlink {
         let mut message = neighbour(address.into(), device, NeighbourState::Permanent, NeighbourFlags::empty());
         message.attributes = vec![Destination(address.into()), LinkLayerAddress(ethernet.into())];
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-        self.exchange(Request::typed(libc::RTM_NEWNEIGH, flags, &message), |_, _| {})
+        self.exchange(Request::typed(libc::RTM_NEWNEIGH, flags, &message)?, |_, _| {})
     }
 
     /// Removes a neighbour entry; a missing entry is not an error.
@@ -91,7 +90,7 @@ impl Netlink {
     pub fn delete_neighbour(&mut self, device: u32, address: IpAddr) -> io::Result<()> {
         let mut message = neighbour(address.into(), device, NeighbourState::None, NeighbourFlags::empty());
         message.attributes.push(Destination(address.into()));
-        ignore_absent(self.exchange(Request::typed(libc::RTM_DELNEIGH, NLM_F_ACK, &message), |_, _| {}))
+        ignore_absent(self.exchange(Request::typed(libc::RTM_DELNEIGH, NLM_F_ACK, &message)?, |_, _| {}))
     }
 
     /// The permanent neighbour entries of a device: IP and hardware address.
@@ -101,7 +100,7 @@ impl Netlink {
     pub fn neighbours(&mut self, device: u32) -> io::Result<Vec<(IpAddr, [u8; 6])>> {
         let mut found = Vec::new();
         let message = neighbour(AddressFamily::Unspec, device, NeighbourState::None, NeighbourFlags::empty());
-        let request = Request::typed(libc::RTM_GETNEIGH, NLM_F_DUMP, &message);
+        let request = Request::typed(libc::RTM_GETNEIGH, NLM_F_DUMP, &message)?;
         self.exchange(request, |_, body| found.extend(parse(body, device)))?;
         Ok(found)
     }

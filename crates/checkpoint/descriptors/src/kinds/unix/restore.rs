@@ -498,6 +498,7 @@ pub(crate) fn large_send_buffer(fd: BorrowedFd<'_>) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::os::unix::ffi::OsStrExt;
     use std::path::Path;
 
@@ -536,7 +537,7 @@ mod tests {
         let images: Vec<UnixImage> = ["a", "b", "c"].map(|name| listener(directory.path(), name)).into();
         let mut made = make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("restore");
         let scratch = names_in(directory.path());
-        assert!(matches!(&scratch[..], [one] if one.starts_with(".migd-")), "{scratch:?}");
+        assert_matches!(&scratch[..], [one] if one.starts_with(".migd-"), "{scratch:?}");
         made.scratches.publish(&[]).expect("the names are free");
         made.scratches.keep();
         drop(made);

@@ -1,5 +1,3 @@
-use std::convert::Infallible;
-
 use proptest::prelude::*;
 
 use super::*;
@@ -47,7 +45,7 @@ fn change() -> impl Strategy<Value = Change> {
 fn settle(map: &mut PageMap, model: &[Page]) {
     let is_mapped =
         |span: Span| !model[(span.start / PAGE) as usize..(span.end / PAGE) as usize].contains(&Page::Unmapped);
-    let Ok(()) = map.settle(|span| Ok::<_, Infallible>(is_mapped(span)));
+    let Ok(()) = map.settle(|span| Ok::<_, !>(is_mapped(span)));
     assert!(map.is_settled());
 }
 

@@ -18,7 +18,6 @@ pub mod records;
 pub(crate) mod state;
 
 use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -114,7 +113,7 @@ fn apply_changes(node: &NetworkContext) {
 
 /// Follows the settings and the nodes.
 #[boxed]
-pub async fn watch(node: Arc<NetworkContext>) -> Infallible {
+pub async fn watch(node: Arc<NetworkContext>) -> ! {
     let mut rules = HashMap::new();
     let mut next_read = Instant::now();
     loop {

@@ -385,6 +385,8 @@ impl PortRecord {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use api::{
         AttachEvent, AttachInput, CaptureEvent, Exit, JobInspection, JobState, JobView, MigrationEvent,
         MigrationOutcome, Output, Reply, SocketPlacement, Stream,
@@ -527,7 +529,7 @@ mod tests {
                         assert_eq!(sockets, SocketPlacement::Along);
                         response::<()>(&mut responded).await;
                         let last = rest::<MigrationEvent>(responded).await.pop();
-                        assert!(matches!(last, Some(MigrationEvent::Done(MigrationOutcome::Moved(_)))), "{last:?}");
+                        assert_matches!(last, Some(MigrationEvent::Done(MigrationOutcome::Moved(_))));
                         break;
                     }
                     // The rest of the stream belongs to the shims.

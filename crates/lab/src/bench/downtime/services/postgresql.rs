@@ -109,7 +109,7 @@ fn fill(directory: &Path, total_mb: u64) -> io::Result<()> {
     SystemRandom::new().fill(&mut block).map_err(|_| io::Error::other("no random numbers"))?;
     for mb in (bytes_below(directory)? >> 20..total_mb).step_by(BLOCK_MB as usize) {
         // No two pages of the files are equal.
-        block.chunks_exact_mut(PAGE).for_each(|page| page[..8].copy_from_slice(&mb.to_le_bytes()));
+        block.as_chunks_mut::<PAGE>().0.iter_mut().for_each(|page| page[..8].copy_from_slice(&mb.to_le_bytes()));
         let path = directory.join(format!("filler.{}", mb / FILE_MB));
         File::options().create(true).append(true).open(path)?.write_all(&block)?;
     }
