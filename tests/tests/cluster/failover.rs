@@ -403,6 +403,11 @@ fn start_idler(fixture: &Fixture, name: &str, options: &str) {
     let line = format!("run -d --name {name} -w / --stop-timeout 0 -v {name}:/mnt {options} -- sh -c");
     let _ = fixture.migd_output("B", &Vec::from_iter(line.split_whitespace().chain([IDLER])));
     await_runs(fixture, name, 1);
+    await_refresh(fixture, name);
+}
+
+/// Waits until the standby copy has all that a job on node B has written.
+fn await_refresh(fixture: &Fixture, name: &str) {
     let written_ms = Some(unix_ms());
     wait_until("the job has a standby copy", || {
         let jobs = call(&fixture.lab.control("B"), &request::Jobs::new(false)).unwrap().jobs;
@@ -420,6 +425,38 @@ fn await_runs(fixture: &Fixture, name: &str, count: usize) {
 
 fn await_output(fixture: &Fixture, node: &str, line: &str, words: &str) {
     eventually(|| Some(said(fixture, node, line)).filter(|output| !output.contains(words)).map_or(Ok(()), Err));
+}
+
+/// The file's new timestamps are lost with the power, because fdatasync(2) doesn't save them.
+#[test]
+#[ignore = "slow: waits for a lease"]
+fn a_synced_overwrite_right_before_a_power_cut_is_kept() {
+    let mut fixture = cluster();
+    let shell = |fixture: &Fixture, node, line: &str, script| {
+        drop(fixture.migd_output(node, &Vec::from_iter(line.split_whitespace().chain(["sh", "-ec", script]))));
+    };
+    shell(&fixture, "A", "run --rm -w / -v wal:/mnt -v unused:/media --", "echo early | tee /mnt/log /media/log");
+    let volumes = "-v wal:/mnt -v unused:/media:ro";
+    output_on(&fixture, "B", &format!("run -d --name {JOB} -w / {volumes} {PROTECTED} -- sleep 1000"));
+    let old = await_witness(&fixture, "B");
+    await_refresh(&fixture, JOB);
+    // Otherwise a refresh could copy the write, or save its timestamps.
+    output_on(&fixture, "B", &format!("update {JOB} --standby-interval 2m"));
+    // So would fdatasync, if ext4 had loaded the inode during the transaction that is still open.
+    shell(
+        &fixture,
+        "B",
+        &format!("exec {JOB}"),
+        "sync -f /mnt/log; echo later | dd of=/mnt/log conv=notrunc,fdatasync",
+    );
+    fixture.lab.cut_power("B").unwrap();
+    await_job(&fixture, "A", |job| job.id != old.id);
+
+    fixture.reboot("B");
+    let kept = &await_events(&fixture, "A", "set_aside", &old.id, 1)[0].attributes["kept_as"];
+    output_on(&fixture, "B", &format!("run --rm -w / -v {kept}:/mnt:ro -- grep later /mnt/log"));
+    fixture.move_job(JOB, "C", "B");
+    assert!(!said(&fixture, "A", "volume ls").contains("superseded-unused"));
 }
 
 #[test]

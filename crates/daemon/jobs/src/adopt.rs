@@ -12,6 +12,7 @@ use daemon_node::store::manifests::Records;
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::{Backoff, boxed};
 use daemon_node::{ids, task};
+use daemon_storage::crashes;
 use host::paths::JobPaths;
 use lifecycle::{Durability, Intent, Machine, Request};
 
@@ -38,6 +39,10 @@ pub async fn all(node: &Arc<JobContext>, restore: u64) -> anyhow::Result<()> {
         let job = LocalJob::new(Driver::new(node, Machine::resume(state, description)).spawn()?, &node.paths)?;
         // Before any request is served, so that clients that follow events don't take an old exit for a new one.
         let ended = files::read_exit(&paths).inspect(|ended| node.events.emit(supervise::exit_event(&job, ended)));
+        // Before a peer can ask to overwrite the job's copies.
+        if ended.is_none() && connect_shim(&paths).await.is_ok_and(|shim| shim.is_none()) {
+            crashes::note(&node.storage, job.storage()).await;
+        }
         node.jobs.set_run(&id, Some(Arc::clone(&job)));
         found.push((job, ended.is_some()));
     }
@@ -132,12 +137,7 @@ fn is_unwritten(paths: &JobPaths) -> bool {
 
 /// The job's file from its shim; `None` if there is no shim.
 async fn ask_shim(paths: &JobPaths) -> io::Result<Option<JobFile>> {
-    let mut connection = match Connection::connect(&paths.socket()).await {
-        Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) => {
-            return Ok(None);
-        }
-        connection => connection?,
-    };
+    let Some(mut connection) = connect_shim(paths).await? else { return Ok(None) };
     let exchange = async {
         connection.send(&ShimRequest::File).await?;
         connection.receive::<Reply<JobFile>>().await
@@ -145,5 +145,13 @@ async fn ask_shim(paths: &JobPaths) -> io::Result<Option<JobFile>> {
     match tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await?? {
         Some(Reply::Ok(file)) => Ok(Some(file)),
         _ => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
+}
+
+/// Connects to a job's shim; `None` if there is none.
+async fn connect_shim(paths: &JobPaths) -> io::Result<Option<Connection>> {
+    match Connection::connect(&paths.socket()).await {
+        Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) => Ok(None),
+        connection => connection.map(Some),
     }
 }

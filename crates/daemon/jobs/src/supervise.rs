@@ -16,7 +16,7 @@ use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::node::{locate, view};
 use daemon_node::task::{self, Backoff};
 use daemon_storage::binds::write_back;
-use daemon_storage::{failed_disks, mounts, superseded};
+use daemon_storage::{crashes, failed_disks, mounts, superseded};
 use lifecycle::{Cause, Durability, End, Event, Intent};
 use tokio::time::timeout;
 
@@ -248,6 +248,8 @@ impl Watcher {
             if ended.exit != Exit::Code(0) && self.has_lost_its_disk().await {
                 tracing::error!(job = self.job.label(), exit = %ended.exit, "the job is lost with the disk of a volume");
                 ended.exit = Exit::Lost;
+                // The state directory may be on the same disk, which must not delay the failover.
+                let _ = timeout(DISK_TIMEOUT, crashes::note(&self.node.storage, self.job.storage())).await;
             }
             // The driver first, so that no client takes a job that is to be restarted for one that has exited.
             self.job.handle.report(Event::Ended(self.describe(&ended))).await;

@@ -17,6 +17,8 @@ use volumes::{Baseline, Location, Storage};
 pub const ENTRY: &str = "json";
 /// The extension of the time by which a transfer had ended: see [`super::leaving`].
 pub const LEAVING: &str = "leaving";
+/// The extension of the time at which a job was found to have crashed on the copy: see [`super::crashes`].
+pub const CRASHED: &str = "crashed";
 /// The extension of a record that the store may never get: see [`super::unclaimed`].
 pub const UNCLAIMED: &str = "unclaimed";
 /// The extension of the lineages of the copies that were set aside from a volume, by their runs.
@@ -48,6 +50,7 @@ pub fn entry(storage: &Storage, id: &str) -> Option<Entry> {
 pub fn forget(storage: &Storage, id: &str) {
     write(storage, id, ENTRY, None);
     write(storage, id, LEAVING, None);
+    write(storage, id, CRASHED, None);
     write(storage, id, UNCLAIMED, None);
     storage.set_created(id, None);
     // No other volume reads a baseline that stays.

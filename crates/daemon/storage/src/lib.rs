@@ -16,6 +16,7 @@
 //! | [`resize`] | grows a managed volume |
 //! | [`survey`], [`deletion`] | finds and deletes copies on all nodes |
 //! | [`leaving`] | marks a copy as stale after an interrupted transfer |
+//! | [`crashes`] | the copies whose timestamps may hide a job's last writes |
 //! | [`superseded`], [`revert`] | sets aside the newer copies of a job that has failed over, and reverts to them |
 //! | [`unclaimed`] | unmarks a directory after an interrupted start |
 //! | [`health`] | full disks, and full or failed volumes |
@@ -57,6 +58,7 @@ pub mod connection;
 pub mod containers;
 pub mod context;
 pub mod copies;
+pub mod crashes;
 pub mod deletion;
 mod dependents;
 mod devices;

@@ -14,6 +14,7 @@ use volumes::{Baseline, CopyState, Lock, Mark, Selection, StorageError, Time};
 
 use crate::context::StorageContext;
 use crate::copies::{Gap, gap, lineage, location, seen_from};
+use crate::crashes;
 use crate::inventory::{self, LEAVING};
 
 type Result<T> = std::result::Result<T, StorageError>;
@@ -59,7 +60,9 @@ pub(crate) fn examine(node: &StorageContext, volume: &VolumeRecord, scan: Scan) 
         is_leaving: inventory::read::<u64>(storage, &volume.id, LEAVING).is_some(),
         is_in_use: running_user(node, volume).is_some(),
     };
-    if scan == Scan::Always || scan == Scan::UnlessCurrent && !copy.is_current(&record) {
+    if crashes::may_hide_writes(storage, &volume.id, &copy, &record) && !root.is_empty()? {
+        copy.is_modified = true;
+    } else if scan == Scan::Always || scan == Scan::UnlessCurrent && !copy.is_current(&record) {
         // A copy that can't be marked has never been the target of a transfer.
         copy.is_modified = match own {
             Some(mark) => mark.first_change(&[], &root.scan(&Selection::all())?).is_some(),

@@ -46,8 +46,8 @@ pub struct VolumeCopy {
     pub mark: Mark,
     /// `None` if an earlier release has made the copy. It then counts as one of the record's generation.
     pub lineage: Option<Lineage>,
-    /// Whether it was written since it was marked. Finding that out takes a scan, which a copy that
-    /// [is current](Self::is_current) needs only for its [rank](Self::rank).
+    /// Whether it was written since it was marked, or may have been just before a power failure. Finding that out
+    /// takes a scan, which a copy that [is current](Self::is_current) needs only for its [rank](Self::rank).
     pub is_modified: bool,
     /// Whether a transfer from it has begun whose outcome the node doesn't know.
     pub is_leaving: bool,
