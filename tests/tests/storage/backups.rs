@@ -345,7 +345,8 @@ fn a_power_cut_leaves_nothing_behind_and_a_lost_volume_is_replaced() {
         migd volume import data $SHARED/old.tar; migd volume import used $SHARED/old.tar
         migd run --rm -v /srv/directory -- sh -c 'echo old >/srv/directory/file'
         migd run -d --name job -v used:/srv/used sleep 999
-        kept >before
+        # The job runs when the power fails, which the node records for its volume.
+        { kept; echo $(basename -s .json $(grep -l '"used"' $VOLUMES/*.json)).crashed; } | sort >before
         # These streams stall until the script that follows the power cut.
         stall() { until_ "[ -e $SHARED/cut ]"; }
         for volume in data /srv/directory new; do
