@@ -263,13 +263,20 @@ impl SmallDisk {
         disk
     }
 
-    /// Fills the file system and the free space in the store's file. Removing the returned file frees space again.
+    /// Fills the file system, the reserve and the free space in the store's file. Removing the returned file frees
+    /// space again.
     fn fill(&self, fixture: &Fixture) -> PathBuf {
         let path = self.0.join("filler");
         let mut file = File::create(&path).expect("there is room for a name");
-        for piece in [1 << 20, 4096, 1] {
-            while file.write_all(&vec![1; piece]).is_ok() {}
-        }
+        let mut fill = || {
+            for piece in [1 << 20, 4096, 1] {
+                while file.write_all(&vec![1; piece]).is_ok() {}
+            }
+        };
+        fill();
+        // The daemon would pass its reserve on to the store, which would then accept writes again.
+        File::create(self.0.join("migd.reserve")).expect("it can be emptied");
+        fill();
         let reserve = |number: usize| fixture.migd("A", &["addr", "reserve", &format!("r{number}")]).output();
         let full =
             (0..5000).map(|number| reserve(number).expect("migd starts")).find(|output| !output.status.success());
