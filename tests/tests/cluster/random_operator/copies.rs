@@ -79,7 +79,12 @@ pub fn visit_superseded(cluster: &Cluster, job: &Job) {
     let (turn, lost) = (Turn::new(cluster, "A", job), std::mem::take(&mut job.known().superseded));
     let read = || eventually(|| job.find(cluster, "A").and_then(|_| job.read(cluster))).1;
     let before = read();
-    let reverted = cluster.said("A", &format!("volume revert {}", job.name));
+    // The balancer may be moving the job, and the remedy is to wait for that.
+    let is_postponed = |said: &String| said.contains("can't be stopped while it is migrating");
+    let reverted = eventually(|| match cluster.said("A", &format!("volume revert {}", job.name)) {
+        said if is_postponed(&said) => Err(said),
+        said => Ok(said),
+    });
     let Some(replaced) = reverted.split("keeps the replaced data as ").nth(1).and_then(|it| it.split('"').next())
     else {
         let has_no_choice = ["has a superseded copy", "several runs"].iter().any(|words| reverted.contains(words));
@@ -91,7 +96,11 @@ pub fn visit_superseded(cluster: &Cluster, job: &Job) {
         let both = HashSet::<u64>::from_iter(read().into_iter().chain(before));
         assert!(lost.iter().all(|number| both.contains(number)), "no copy of job {} has all of {lost:?}", job.name);
     }
-    turn.migd(&format!("volume revert JOB {replaced}"), &[RUNNING]).expect("the job returns to its data");
+    let returned = eventually(|| match turn.migd(&format!("volume revert JOB {replaced}"), &[RUNNING]) {
+        Err(said) if is_postponed(&said) => Err(said),
+        result => Ok(result),
+    });
+    returned.expect("the job returns to its data");
 }
 
 /// Deletes the superseded copies, which migd never does.
