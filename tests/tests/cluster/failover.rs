@@ -596,7 +596,13 @@ fn doctor_predicts_why_a_job_would_not_fail_over() {
     output_on(&fixture, "A", "undrain C");
     await_output(&fixture, "A", &format!("start {JOB}"), "lacks the job's script");
     fixture.sh("C", "echo 'exec sleep 1000' >/srv/script");
-    output_on(&fixture, "A", &format!("start {JOB}"));
+    // Both commands succeed, whether one of them or the witness starts the job.
+    std::thread::scope(|scope| {
+        for node in ["A", "C"] {
+            let fixture = &fixture;
+            scope.spawn(move || output_on(fixture, node, &format!("start {JOB}")));
+        }
+    });
     assert_eq!(await_job(&fixture, "A", |job| job.node == "C").address, old.address);
 }
 

@@ -40,6 +40,8 @@ use crate::{
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between checks whether a job has exited on a node of an earlier release.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval between checks whether another node has started a lost job.
+const REPLACEMENT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Carries out a request about a job on any node.
 ///
@@ -57,7 +59,14 @@ pub(crate) async fn handle(
     }
     let found = locate::find(node, selector).await?;
     match locate::without_node(&node.store, &found).await {
-        Some(records) => Box::pin(handle_without_node(node, &records, request)).await,
+        Some(records) => match Box::pin(handle_without_node(node, &records, request.clone())).await {
+            // The job's witness, or a command on another node, may have begun to replace it first.
+            Err(error) if matches!(request, LifecycleRequest::Start { .. } | LifecycleRequest::Recover { .. }) => {
+                let replacement = Box::pin(await_replacement(node, selector, &found)).await.ok_or(error)?;
+                handle_on_owner(node, replacement, request).await
+            }
+            result => result,
+        },
         None if found.node == node.name => handle_here(node, &found.id, request).await,
         None => match forward(node, found.clone(), request.clone()).await {
             Err(error) if error.kind == ErrorKind::Unavailable => {
@@ -65,6 +74,30 @@ pub(crate) async fn handle(
             }
             result => result,
         },
+    }
+}
+
+/// The job that the selector now names instead of the lost one, once its node has started it.
+async fn await_replacement(node: &Arc<JobContext>, selector: &str, lost: &Located) -> Option<Located> {
+    loop {
+        let found = locate::find(node, selector).await.ok().filter(|it| it.id != lost.id && !it.ended)?;
+        match handle_on_owner(node, found.clone(), LifecycleRequest::Report).await {
+            // It has its claim, and is still getting its volumes.
+            Err(error) if error.kind == ErrorKind::Conflict => tokio::time::sleep(REPLACEMENT_INTERVAL).await,
+            report => return report.is_ok().then_some(found),
+        }
+    }
+}
+
+/// As [`handle`], on the node that has the job.
+async fn handle_on_owner(
+    node: &Arc<JobContext>,
+    job: Located,
+    request: LifecycleRequest,
+) -> Result<LifecycleReport, ApiError> {
+    match job.node == node.name {
+        true => handle_here(node, &job.id, request).await,
+        false => forward(node, job, request).await,
     }
 }
 
@@ -88,10 +121,7 @@ async fn handle_without_response(
 /// Reports the job with this name, if it runs where this node has last seen it.
 async fn report_running(node: &Arc<JobContext>, name: &str) -> Option<LifecycleReport> {
     let found = locate::last_seen(node, name)?;
-    let report = match found.node == node.name {
-        true => handle_here(node, &found.id, LifecycleRequest::Report).await,
-        false => forward(node, found, LifecycleRequest::Report).await,
-    };
+    let report = handle_on_owner(node, found, LifecycleRequest::Report).await;
     report.ok().filter(|report| matches!(report.job.state, api::JobState::Running | api::JobState::Moving))
 }
 
