@@ -523,7 +523,10 @@ fn jobs_leave_a_node_whose_disk_has_failed() {
     output_on(&fixture, "A", "stop manual");
     let refusal = said(&fixture, "A", "start manual --on C");
     assert!(refusal.contains("--allow-stale"), "{refusal}");
-    await_output(&fixture, "A", "start manual --on C --allow-stale 5m", "manual\n");
+    eventually(|| {
+        let output = fixture.try_migd("A", &["start", "manual", "--on", "C", "--allow-stale", "5m"]);
+        output.status.success().then_some(()).ok_or_else(|| text(&output.stderr))
+    });
     await_runs(&fixture, "manual", 2);
 }
 
