@@ -238,7 +238,10 @@ fn the_last_copy_of_a_later_run_outlasts_a_restored_store() {
     for node in ["A", "B"] {
         fixture.lab.restart_daemon(node).unwrap();
     }
-    await_words(&fixture, "A", "node forget D", "node D");
+    eventually(|| {
+        let output = fixture.try_migd("A", &["node", "forget", "D"]);
+        output.status.success().then_some(()).ok_or_else(|| text(&output.stderr))
+    });
     await_words(&fixture, "A", "volume prune --diverged --dry-run", "diverged copy of data on node C");
     assert!(!migd_on(&fixture, "A", "volume prune --dry-run", 0).contains("on node C"));
     migd_on(&fixture, "B", "run -d --name db -w / -v data:/mnt sleep infinity", 0);
