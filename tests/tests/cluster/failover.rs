@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use api::{Event, JobEntry, JobState, request, unix_ms};
 use lab::{Spec, call, unique_name};
 use serde_json::Value;
-use tests::cli::output_on;
+use tests::cli::{output_on, succeeds};
 use tests::fixture::{REDIS_PORT, text};
 use tests::nodes::nft;
 use tests::postgresql::{self, query};
@@ -521,12 +521,18 @@ fn jobs_leave_a_node_whose_disk_has_failed() {
     await_runs(&fixture, JOB, 2);
 
     output_on(&fixture, "A", "stop manual");
-    let refusal = said(&fixture, "A", "start manual --on C");
-    assert!(refusal.contains("--allow-stale"), "{refusal}");
-    eventually(|| {
-        let output = fixture.try_migd("A", &["start", "manual", "--on", "C", "--allow-stale", "5m"]);
-        output.status.success().then_some(()).ok_or_else(|| text(&output.stderr))
+    // The job counts as lost during each attempt, which must not change the result of another.
+    std::thread::scope(|scope| {
+        for node in ["A", "B", "C"] {
+            let fixture = &fixture;
+            scope.spawn(move || {
+                for refusal in (0..3).map(|_| said(fixture, node, "start manual --on C")) {
+                    assert!(refusal.contains("--allow-stale"), "on node {node}: {refusal}");
+                }
+            });
+        }
     });
+    output_on(&fixture, "A", "start manual --on C --allow-stale 5m");
     await_runs(&fixture, "manual", 2);
 }
 
@@ -607,6 +613,28 @@ fn doctor_predicts_why_a_job_would_not_fail_over() {
         }
     });
     assert_eq!(await_job(&fixture, "A", |job| job.node == "C").address, old.address);
+}
+
+#[test]
+fn a_restart_starts_a_lost_job_and_spares_its_namesake() {
+    let mut fixture = cluster();
+    output_on(&fixture, "B", "run -d --name web -w / --stop-timeout 0 --restart unless-stopped -- sleep 1000");
+    output_on(&fixture, "A", "stop web");
+    output_on(&fixture, "B", &format!("run -d --name {JOB} -w / -- sleep 1000"));
+    let old = await_job(&fixture, "A", |_| true);
+    fixture.lab.cut_power("B").unwrap();
+    wait_until("node B is forgotten", || succeeds(&fixture, "A", &["node", "forget", "B"]));
+
+    let refusal = said(&fixture, "A", "upgrade web");
+    assert!(refusal.contains("job web was lost with node B") && refusal.contains("migd start web"), "{refusal}");
+    output_on(&fixture, "A", "restart web");
+    output_on(&fixture, "A", "exec web true");
+
+    output_on(&fixture, "C", &format!("run -d --name {JOB} -w / -- sleep 1000"));
+    let namesake = await_job(&fixture, "A", |job| job.id != old.id);
+    let refusal = said(&fixture, "A", &format!("restart {}", old.id));
+    assert!(refusal.contains("was lost with node B"), "{refusal}");
+    assert_eq!(await_job(&fixture, "A", |_| true).pid, namesake.pid);
 }
 
 #[test]

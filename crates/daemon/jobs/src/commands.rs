@@ -31,6 +31,7 @@ use tokio::time::Instant;
 use crate::containers::added;
 use crate::context::JobContext;
 use crate::live_settings::{self, Setting};
+use crate::lost_owner::{self, Response};
 use crate::{
     convert, failover, failover_options, handover, launch, query, receipts, refresh, relocate, revert, signals,
     silent_owner, tombstones,
@@ -60,10 +61,10 @@ pub(crate) async fn handle(
     let found = locate::find(node, selector).await?;
     match locate::without_node(&node.store, &found).await {
         Some(records) => match Box::pin(handle_without_node(node, &records, request.clone())).await {
-            // The job's witness, or a command on another node, may have begun to replace it first.
-            Err(error) if matches!(request, LifecycleRequest::Start { .. } | LifecycleRequest::Recover { .. }) => {
-                let replacement = Box::pin(await_replacement(node, selector, &found)).await.ok_or(error)?;
-                handle_on_owner(node, replacement, request).await
+            // The job's witness or another command may have begun to replace it first, or its node may still have it.
+            Err(error) if starts_job(&request) => {
+                let job = Box::pin(await_owner(node, &records)).await.ok_or(error)?;
+                handle_on_owner(node, job, request).await
             }
             result => result,
         },
@@ -77,14 +78,28 @@ pub(crate) async fn handle(
     }
 }
 
-/// The job that the selector now names instead of the lost one, once its node has started it.
-async fn await_replacement(node: &Arc<JobContext>, selector: &str, lost: &Located) -> Option<Located> {
+fn starts_job(request: &LifecycleRequest) -> bool {
+    matches!(request, LifecycleRequest::Start { .. } | LifecycleRequest::Recover { .. } | LifecycleRequest::Restart(_))
+}
+
+/// A lost job once its node has taken it back, or else its replacement once that has started.
+async fn await_owner(node: &Arc<JobContext>, records: &Records) -> Option<Located> {
+    let lost = &records.lost()?.job;
+    // A job also counts as lost during a handover, which may fail.
+    let is_resolved = node.members.member(&lost.owner.node).is_some_and(|it| it.is_responsive())
+        && lost_owner::ask(node, lost).await.ok()? == Response::Resolved;
     loop {
-        let found = locate::find(node, selector).await.ok().filter(|it| it.id != lost.id && !it.ended)?;
-        match handle_on_owner(node, found.clone(), LifecycleRequest::Report).await {
+        let found = locate::find(node, &lost.name).await.ok()?;
+        if found.id == lost.id.as_str() {
+            return is_resolved.then_some(found);
+        } else if found.ended {
+            return None;
+        }
+        match handle_on_owner(node, found.clone(), LifecycleRequest::Describe).await {
             // It has its claim, and is still getting its volumes.
             Err(error) if error.kind == ErrorKind::Conflict => tokio::time::sleep(REPLACEMENT_INTERVAL).await,
-            report => return report.is_ok().then_some(found),
+            // An unrelated job may have taken the name.
+            report => return (report.ok()?.definition?.replaces? == lost.id).then_some(found),
         }
     }
 }

@@ -34,7 +34,11 @@ pub async fn begin(node: &Arc<JobContext>, selector: &str, options: UpgradeOptio
             Err(ApiError::new(ErrorKind::Conflict, message).hint(hint)),
         ));
     }
-    let status = if found.node == node.name {
+    let status = if locate::without_node(&node.store, &found).await.is_some_and(|it| it.lost().is_some()) {
+        let (name, former) = (&found.name, &found.node);
+        Err(ApiError::new(ErrorKind::Conflict, format!("job {name} was lost with node {former}"))
+            .hint(format!("start it first: migd start {name}")))
+    } else if found.node == node.name {
         begin_here(node, &found.id, options).await?
     } else {
         let peer = node.members.find(&found.node).await?.peer;
