@@ -23,6 +23,7 @@ use sys::memory::vm::{self, Remote};
 use sys::ptrace::{Register, Registers, Stopped};
 use sys::{Pid, fd, libc, process, socket};
 
+use super::timed_syscalls::CALL_BYTES;
 use crate::terminals;
 
 const PAGE: u64 = 4096;
@@ -97,6 +98,9 @@ pub(crate) fn finish_later(pid: Pid, stopped: &mut Stopped) -> io::Result<()> {
 /// The remainder of the thread's system call, if that returned a short count.
 fn remainder_of(pid: Pid, registers: &Registers) -> io::Result<Option<Remainder>> {
     let (Some(number), Ok(done @ 1..)) = (registers.call(), u64::try_from(registers.result())) else { return Ok(None) };
+    if is_rewound(registers) {
+        return Ok(None);
+    }
     let [descriptor, second, third, fourth, ..] = registers.call_arguments();
     let flags = |word: u64| (word & 0xffff_ffff) as i32;
     const MAY_BE_SHORT: i32 =
@@ -128,6 +132,13 @@ fn remainder_of(pid: Pid, registers: &Registers) -> io::Result<Option<Remainder>
         }
     };
     Ok(is_blocking_stream(pid, flags(descriptor))?.then_some(rest))
+}
+
+/// Whether the kernel has already prepared the call's restart, so that rax has the call's number and not a count. A
+/// thread that is stopped again before it has returned to user space is in this state. The `syscall` instruction has
+/// left the address of the next instruction in rcx.
+fn is_rewound(registers: &Registers) -> bool {
+    registers.get(Register::Rip).wrapping_add(CALL_BYTES) == registers.get(Register::Rcx)
 }
 
 /// The iovecs that remain after `done` bytes; `None` if there are none or too many for a slot.
@@ -268,5 +279,50 @@ fn write(pid: Pid, address: u64, data: &[u8]) -> io::Result<()> {
     match vm::write_vectored(pid, std::iter::once((address, data)))? {
         written if written == data.len() => Ok(()),
         _ => Err(io::Error::from_raw_os_error(libc::EFAULT)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::process::Command;
+    use std::time::{Duration, Instant};
+
+    use sys::ptrace::{Seized, back_off, restart};
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+    const PIPE_BYTES: usize = 64 << 10;
+
+    #[test]
+    fn a_write_that_is_about_to_be_restarted_loses_no_byte() {
+        let (mut reader, mut writer) = io::pipe().unwrap();
+        writer.write_all(&vec![0; PIPE_BYTES]).unwrap();
+        let mut child = Command::new("echo").arg("hello").stdout(writer).spawn().unwrap();
+        let (pid, start) = (Pid::from_raw(child.id().cast_signed()), Instant::now());
+        let writing = format!("{} ", libc::SYS_write);
+        while !std::fs::read_to_string(format!("/proc/{pid}/syscall")).unwrap().starts_with(&writing) {
+            assert!(start.elapsed() < TIMEOUT, "the child doesn't block");
+            back_off(start.elapsed());
+        }
+        let seized = Seized::new(pid).unwrap();
+        seized.interrupt().unwrap();
+        let mut stopped = seized.wait_stop(TIMEOUT).unwrap().unwrap();
+
+        // These are the steps of the kernel's `arch_do_signal_or_restart`.
+        let (mut registers, mask) = (stopped.registers().unwrap(), stopped.signal_mask().unwrap());
+        assert_eq!(registers.result(), restart::SYSTEM);
+        registers.set(Register::Rax, registers.get(Register::OrigRax));
+        registers.set(Register::Rip, registers.get(Register::Rip) - CALL_BYTES);
+        stopped.set_state(registers, mask).unwrap();
+        finish_later(pid, &mut stopped).unwrap();
+        stopped.release().unwrap();
+
+        let mut received = Vec::new();
+        reader.read_to_end(&mut received).unwrap();
+        let status = child.wait().unwrap();
+        assert_eq!(String::from_utf8_lossy(&received[PIPE_BYTES..]), "hello\n");
+        assert!(status.success());
     }
 }

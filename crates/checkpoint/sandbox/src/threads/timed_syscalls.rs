@@ -42,7 +42,7 @@ struct RecordedCall {
 }
 
 /// Bytes of a `syscall` instruction.
-const CALL_BYTES: u64 = 2;
+pub(super) const CALL_BYTES: u64 = 2;
 
 /// Whether the thread was stopped just before the `syscall` instruction that restarts this call.
 fn is_about_to_continue(registers: &Registers, call: &RecordedCall) -> bool {
