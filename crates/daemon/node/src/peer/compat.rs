@@ -53,6 +53,7 @@ impl Features {
             Some(release) if release.starts_with("0.2.") => Features::up_to(Feature::Checkpoints),
             Some(release) if release.starts_with("0.3.") => Features::up_to(Feature::Images),
             Some(release) if release.starts_with("0.4.") => Features::up_to(Feature::Settings),
+            Some(release) if release.starts_with("0.5.") => Features::up_to(Feature::SharedPids),
             Some(_) => Features::OWN,
         }
     }
