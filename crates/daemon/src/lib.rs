@@ -52,6 +52,7 @@ pub use configuration::args::{Args, PEER_PORT, host_name};
 pub use configuration::limits::LimitArgs;
 pub use configuration::{Configuration, write_bootstrap_file};
 pub use daemon_cluster::network::conflicts::check_prefix;
+pub use daemon_cluster::network::gateway::relay;
 pub use daemon_cluster::network::options::NodeOptions;
 pub use daemon_cluster::pki::enroll::{check_admission, has_certificate, join_with_token};
 pub use daemon_node::node::cluster_file::{BOOTSTRAP_FILE, ClusterFile};

@@ -36,6 +36,9 @@ pub fn main() -> ExitCode {
     if std::env::args_os().nth(1).as_deref() == Some(OsStr::new(node_net::gateway::KEEPER_COMMAND)) {
         return node_net::gateway::keeper_main();
     }
+    if std::env::args_os().nth(1).as_deref() == Some(OsStr::new(daemon::relay::COMMAND)) {
+        return daemon::relay::main();
+    }
     completion::serve(definition);
     let mut line: Vec<OsString> = std::env::args_os().collect();
     // This holds only if the command line is invalid.

@@ -8,13 +8,14 @@
 //! | [`records`] | the records in the store |
 //! | [`state`] | their cache |
 //! | [`needs`], [`daemon_node::machine::gateway`] | derives the gateway's configuration, applies it, and describes it to the shims |
-//! | [`proxy`] | binds the published ports |
+//! | [`proxy`], [`relay`] | binds the published ports, and relays the clients that the gateway doesn't take |
 //! | [`commands`] | publishes a job's ports, changes the setting, and reports the connections through a node |
 
 pub mod commands;
 pub(crate) mod needs;
 mod proxy;
 pub mod records;
+pub mod relay;
 pub(crate) mod state;
 
 use std::collections::{BTreeMap, HashMap};

@@ -1,13 +1,13 @@
 //! Binds the published ports, so that no other program on the node can, and relays the clients that reach them.
 //!
 //! The gateway takes packets from other machines before they get here. The proxy serves the rest: clients on the node
-//! itself, clients of a port on a single address, IPv6 clients of a job without an IPv6 address, and all clients if the firewall is respected. Its connections
-//! survive the job's migration, but not a restart of the daemon.
+//! itself, clients of a port on a single address, IPv6 clients of a job without an IPv6 address, and all clients if the firewall is respected.
+//! It hands each TCP client to the [relay process](super::relay).
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,14 +16,13 @@ use daemon_node::peer::protocol::PortRecord;
 use daemon_node::task;
 use rustix::net::sockopt;
 use sys::libc;
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::records::NodePort;
+use super::relay::{CLIENTS_MAX, Relay, set_reset_on_close};
 
-/// The most clients that one port relays at once.
-const CLIENTS_MAX: usize = 16384;
 const BACKLOG: i32 = 4096;
 /// Delay after accept(2) fails, for example because no file descriptors are left.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -39,6 +38,7 @@ pub struct Proxies {
     reserved: Vec<(NodePort, OwnedFd, Forward)>,
     /// The addresses of the cluster's nodes, which access rules don't restrict.
     nodes: watch::Sender<Vec<IpAddr>>,
+    relay: Arc<Relay>,
 }
 
 /// Where a port leads, and for whom.
@@ -87,7 +87,7 @@ impl Proxies {
     pub fn listen(&mut self) {
         for (port, socket, forward) in self.reserved.drain(..) {
             let record = forward.record.clone();
-            match start(socket, forward) {
+            match start(socket, forward, Arc::clone(&self.relay)) {
                 Ok(task) => drop(self.bound.insert(port, (record, task))),
                 // Another program has just taken the port. The next update reports that.
                 Err(error) => tracing::warn!(port = record.port.node_port, %error, "can't listen on a published port"),
@@ -109,12 +109,14 @@ impl Forward {
     }
 }
 
-fn start(socket: OwnedFd, forward: Forward) -> io::Result<JoinHandle<()>> {
+fn start(socket: OwnedFd, forward: Forward, relay: Arc<Relay>) -> io::Result<JoinHandle<()>> {
     if forward.record.port.transport == Transport::Udp {
         return Ok(task::spawn(serve_udp(UdpSocket::from_std(socket.into())?, forward)));
     }
+    // Each client's socket inherits this.
+    set_reset_on_close(&socket, true)?;
     rustix::net::listen(&socket, BACKLOG)?;
-    Ok(task::spawn(serve_tcp(TcpListener::from_std(socket.into())?, forward)))
+    Ok(task::spawn(serve_tcp(TcpListener::from_std(socket.into())?, forward, relay)))
 }
 
 /// Binds a port on all addresses of both IP versions.
@@ -143,42 +145,19 @@ fn bind_one(kind: i32, address: SocketAddr) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-async fn serve_tcp(listener: TcpListener, forward: Forward) {
-    let mut relays = JoinSet::new();
+async fn serve_tcp(listener: TcpListener, forward: Forward, relay: Arc<Relay>) {
     loop {
         let Ok((client, from)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        while relays.try_join_next().is_some() {}
-        match forward.target() {
-            Ok(target) if forward.admits(from) && relays.len() < CLIENTS_MAX => {
-                // The relay outlives the port, so that the last data of a job that has exited is delivered.
-                relays.spawn(task::spawn(relay_tcp(client, target)));
-            }
-            _ => reset(&client),
+        if let Ok(target) = forward.target()
+            && forward.admits(from)
+            && let Err(error) = relay.take(&client, target).await
+        {
+            tracing::warn!(port = forward.record.port.node_port, %error, "can't relay a client of a published port");
         }
     }
-}
-
-async fn relay_tcp(mut client: TcpStream, target: SocketAddr) {
-    let Ok(mut job) = TcpStream::connect(target).await else { return reset(&client) };
-    let relayed = async {
-        for stream in [&client, &job] {
-            stream.set_nodelay(true)?;
-            sockopt::set_socket_keepalive(stream.as_fd(), true)?;
-        }
-        tokio::io::copy_bidirectional_with_sizes(&mut client, &mut job, DATAGRAM_MAX, DATAGRAM_MAX).await
-    };
-    if relayed.await.is_err() {
-        // An orderly close would make a truncated stream look complete.
-        [&client, &job].into_iter().for_each(reset);
-    }
-}
-
-/// Makes closing the stream reset its connection.
-fn reset(stream: &TcpStream) {
-    let _ = sockopt::set_socket_linger(stream.as_fd(), Some(Duration::ZERO));
 }
 
 async fn serve_udp(socket: UdpSocket, forward: Forward) {
