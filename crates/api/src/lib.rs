@@ -117,7 +117,7 @@ pub use process::pause::PauseRequest;
 pub use process::run_request::RunRequest;
 pub use process::seccomp::Seccomp;
 pub use process::signal::parse_signal;
-pub use process::streams::{AttachEvent, AttachInput, CaptureEvent, Output};
+pub use process::streams::{AttachEvent, AttachInput, CaptureEvent, FirstReader, Output, ReaderId};
 pub use requests::client::{Client, ClientError};
 pub use requests::daemon::{DaemonRequest, JobOwner, JobResponse, ResolvedMove, StoreMigrationReport, TransferReply};
 pub use requests::encoding::AnyShimRequest;

@@ -9,7 +9,7 @@
 //!
 //! Numbers are big-endian. `offset` counts the bytes of both streams together since the job was started, on any node.
 //! It continues across rotations and migrations, so a reader can detect gaps. A full file is renamed to `output.log.1`,
-//! replacing the previous one.
+//! replacing the previous one, unless a reader [still needs](Log::keep_from) that.
 //!
 //! A frame is appended with one write and never changed, so a reader needs no lock. Readers ignore a truncated frame at
 //! the end of the file, which results if the shim was killed or the disk is full.
@@ -174,6 +174,8 @@ pub struct Log {
     /// Offset of the first byte in the current file.
     file_start: u64,
     next: u64,
+    /// See [`Log::keep_from`].
+    kept_from: Option<u64>,
 }
 
 impl Log {
@@ -187,7 +189,15 @@ impl Log {
             _ => {}
         }
         let (file, file_max) = create_segment(path)?;
-        Ok(Log { path: path.to_owned(), file, file_bytes: 0, file_max, file_start: offset, next: offset })
+        Ok(Log {
+            path: path.to_owned(),
+            file,
+            file_bytes: 0,
+            file_max,
+            file_start: offset,
+            next: offset,
+            kept_from: None,
+        })
     }
 
     /// Continues the log at `path` after its last whole frame, or creates it.
@@ -205,7 +215,7 @@ impl Log {
             }
             None => create_segment(path).map(|(file, file_max)| (file, 0, file_max))?,
         };
-        Ok(Log { path: path.to_owned(), file, file_bytes, file_max, file_start, next })
+        Ok(Log { path: path.to_owned(), file, file_bytes, file_max, file_start, next, kept_from: None })
     }
 
     /// Bytes of output so far.
@@ -213,9 +223,19 @@ impl Log {
         self.next
     }
 
-    /// The oldest offset that the next rotation keeps: a reader behind it would lose output.
-    pub fn kept_by_rotation(&self) -> u64 {
-        self.file_start
+    /// Postpones any rotation that would delete output from `offset` on. The current file grows meanwhile, so the
+    /// writer should pause while the log [is full](Log::is_full).
+    pub fn keep_from(&mut self, offset: Option<u64>) {
+        self.kept_from = offset;
+    }
+
+    /// Whether the next frame may need a rotation that [`Log::keep_from`] postpones.
+    pub fn is_full(&self) -> bool {
+        self.would_rotate(MAX_PIECE) && !self.may_rotate()
+    }
+
+    fn may_rotate(&self) -> bool {
+        self.kept_from.is_none_or(|offset| offset >= self.file_start)
     }
 
     /// Whether appending `length` bytes would rotate the log.
@@ -243,13 +263,13 @@ impl Log {
         if frame.offset < self.next {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the log already holds this output"));
         }
-        if self.would_rotate(frame.bytes.len()) {
+        self.next = frame.offset + frame.bytes.len() as u64;
+        if self.would_rotate(frame.bytes.len()) && self.may_rotate() {
             std::fs::rename(&self.path, rotated(&self.path))?;
             (self.file, self.file_max) = create_segment(&self.path)?;
             self.file_bytes = 0;
             self.file_start = frame.offset;
         }
-        self.next = frame.offset + frame.bytes.len() as u64;
         let encoded = frame.encode();
         match self.file.write_all(&encoded) {
             Ok(()) => {
@@ -323,7 +343,8 @@ pub struct Reader {
 impl Reader {
     /// Reads the log at `path`, starting with the oldest available output at or after `offset`.
     pub fn new(path: &Path, offset: u64) -> Reader {
-        let file = File::open(rotated(path)).or_else(|_| File::open(path)).ok();
+        // An error recurs in `next_frame`.
+        let file = successor(path, None).ok().flatten();
         Reader { path: path.to_owned(), file, position: 0, next: offset }
     }
 
@@ -344,38 +365,29 @@ impl Reader {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => None,
                 Err(error) => return Err(error),
             };
-            let Some(file) = &self.file else {
-                if current.is_none() {
-                    return Ok(None);
-                }
-                self.file = Some(File::open(&self.path)?);
-                self.position = 0;
-                continue;
-            };
-            if let Some(frame) = next_in_file(file, u64::MAX, &mut self.position, &mut self.next)? {
+            if let Some(file) = &self.file
+                && let Some(frame) = next_in_file(file, u64::MAX, &mut self.position, &mut self.next)?
+            {
                 return Ok(Some(frame));
             }
-            let metadata = file.metadata()?;
-            let mine = (metadata.dev(), metadata.ino());
-            if current.is_none_or(|current| current == mine) {
+            let mine = identity(self.file.as_ref())?;
+            if mine.is_some() && mine == current {
                 return Ok(None);
             }
-            self.file = Some(self.successor(mine)?);
-            self.position = 0;
+            let Some(file) = successor(&self.path, mine)? else { return Ok(None) };
+            (self.file, self.position) = (Some(file), 0);
         }
     }
+}
 
-    /// Opens the file that follows the rotated file with the device and inode `mine`.
-    fn successor(&self, mine: (u64, u64)) -> io::Result<File> {
-        let previous = File::open(rotated(&self.path));
-        match previous {
-            Ok(file) => {
-                let metadata = file.metadata()?;
-                if (metadata.dev(), metadata.ino()) == mine { File::open(&self.path) } else { Ok(file) }
-            }
-            Err(_) => File::open(&self.path),
+/// Opens the oldest file of a log, other than the one with the device and inode `finished`.
+fn successor(path: &Path, finished: Option<(u64, u64)>) -> io::Result<Option<File>> {
+    for (file, _) in Snapshot::take(path)?.files {
+        if identity(Some(&file))? != finished {
+            return Ok(Some(file));
         }
     }
+    Ok(None)
 }
 
 /// A place in a log.
@@ -623,6 +635,23 @@ mod tests {
         assert_eq!(stalled.offset(), log.next_offset());
         let files = [directory.log(), rotated(&directory.log())].map(|path| std::fs::metadata(path).unwrap().len());
         assert!(files.iter().all(|bytes| *bytes <= SEGMENT_BYTES));
+    }
+
+    #[test]
+    fn rotation_waits_for_the_output_that_is_kept() {
+        let directory = Directory::new("kept");
+        let mut log = Log::create(&directory.log(), 0).unwrap();
+        let oldest = || Reader::new(&directory.log(), 0).next_frame().unwrap().unwrap().offset;
+        log.keep_from(Some(1));
+        while !log.is_full() {
+            log.append(Stream::Out, 0, &[7; MAX_PIECE]).unwrap();
+        }
+        log.append(Stream::Out, 0, &[7; 2 * MAX_PIECE]).unwrap();
+        assert_eq!(oldest(), 0);
+        log.keep_from(Some(log.next_offset()));
+        assert!(!log.is_full());
+        log.append(Stream::Out, 0, b"more").unwrap();
+        assert!(oldest() > 0);
     }
 
     #[test]

@@ -9,22 +9,20 @@ use std::time::Duration;
 
 use api::added_containers::ContainerRequest;
 use api::{
-    AnyShimRequest, ApiError, AttachEvent, AttachInput, CaptureEvent, Connection, DepartureRequest, ErrorKind,
-    FilePlan, MigrationEvent, MigrationLimits, NodeAddress, Output, Receiver, Reply, Sender, ShimEvent, ShimRequest,
-    ShimState, ShimStatus, SocketPlacement,
+    AnyShimRequest, ApiError, CaptureEvent, Connection, DepartureRequest, ErrorKind, FilePlan, MigrationEvent,
+    MigrationLimits, NodeAddress, Reply, ShimEvent, ShimRequest, ShimState, ShimStatus, SocketPlacement,
 };
-use host::job_log::Reader;
 use identity::{Fingerprint, LinkEnd, LinkKey};
 use lifecycle::containers::Member;
 use netplane::PeerNode;
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
+use super::attachment::Attachment;
 use super::commands::{CancelFlag, Command, CommandSender, Departure};
 use super::migration::liveness;
-use super::stdio::{Hold, Stdio};
 use super::{Shared, has_left, is_final};
 
 /// How long clients may take to receive the final event.
@@ -609,110 +607,6 @@ impl Server {
             return connection.send(&Reply::<()>::Error(ApiError::new(ErrorKind::Conflict, message))).await;
         };
         connection.send(&Reply::Ok(())).await?;
-        let (receiver, sender) = connection.split();
-        let offset = offset.min(*stdio.output_offset().borrow());
-        let attachment = Attachment {
-            commands: self.commands.clone(),
-            reader: Reader::new(stdio.log_path(), offset),
-            hold: input.then(|| stdio.hold(offset)),
-            stdio,
-            sender,
-            receiver,
-            event,
-            follow,
-            input: None,
-        };
-        attachment.run().await
-    }
-}
-
-/// A client that is attached to the job's standard streams.
-struct Attachment {
-    commands: CommandSender,
-    stdio: Arc<Stdio>,
-    reader: Reader,
-    hold: Option<Hold>,
-    sender: Sender,
-    receiver: Receiver,
-    event: watch::Receiver<Option<ShimEvent>>,
-    follow: bool,
-    /// Input that doesn't fit in the stdin buffer yet.
-    input: Option<AttachInput>,
-}
-
-impl Attachment {
-    async fn run(mut self) -> io::Result<()> {
-        let mut offset = self.stdio.output_offset();
-        let mut accepted = self.stdio.input_accepted();
-        let mut reported = None;
-        loop {
-            // Read the event before the log, so that after an exit event the log holds all of the job's output.
-            let event = self.event.borrow_and_update().clone();
-            let written = *offset.borrow_and_update();
-            accepted.borrow_and_update();
-            // Without `follow` the client gets only the output up to now, even if the job writes faster than the client
-            // reads.
-            self.send_output(if self.follow { u64::MAX } else { written }).await?;
-            match event {
-                Some(ShimEvent::Exited(exit)) => return self.sender.send(&AttachEvent::Exited(exit)).await,
-                Some(ShimEvent::Moved { to, .. } | ShimEvent::Home { to, .. }) => {
-                    return self.sender.send(&AttachEvent::Moved { node: to }).await;
-                }
-                Some(ShimEvent::Failed(error)) => return self.sender.send(&AttachEvent::Failed(error)).await,
-                _ if !self.follow => return self.sender.send(&AttachEvent::CaughtUp).await,
-                _ => {}
-            }
-            if let Err(error) = self.accept_input() {
-                let error = ApiError::new(ErrorKind::Invalid, error.to_string());
-                return self.sender.send(&AttachEvent::Failed(error)).await;
-            }
-            let now = *self.stdio.input_accepted().borrow();
-            if self.hold.is_some() && reported != Some(now) {
-                reported = Some(now);
-                self.sender.send(&AttachEvent::Accepted { bytes: now }).await?;
-            }
-            tokio::select! {
-                changed = self.event.changed() => changed.map_err(io::Error::other)?,
-                changed = offset.changed() => changed.map_err(io::Error::other)?,
-                changed = accepted.changed() => changed.map_err(io::Error::other)?,
-                said = self.receiver.receive::<AttachInput>(), if self.input.is_none() => match said? {
-                    None => return Ok(()),
-                    said => self.input = said,
-                },
-            }
-        }
-    }
-
-    /// Sends the existing output before offset `end`.
-    async fn send_output(&mut self, end: u64) -> io::Result<()> {
-        while self.reader.offset() < end
-            && let Some(frame) = self.reader.next_frame()?
-            && frame.offset < end
-        {
-            let output = Output { stream: frame.stream, offset: frame.offset, bytes: frame.bytes };
-            self.sender.send(&AttachEvent::Output(output)).await?;
-            if let Some(hold) = &self.hold {
-                hold.advance(self.reader.offset());
-            }
-        }
-        Ok(())
-    }
-
-    fn accept_input(&mut self) -> io::Result<()> {
-        match self.input.take() {
-            Some(AttachInput::Stdin { offset, bytes }) => {
-                let accepted = self.stdio.accept_input(offset, &bytes)?;
-                if accepted < offset + bytes.len() as u64 {
-                    self.input = Some(AttachInput::Stdin { offset, bytes });
-                }
-            }
-            Some(AttachInput::StdinEof) if !self.stdio.end_input() => self.input = Some(AttachInput::StdinEof),
-            Some(AttachInput::Signal { signal }) => {
-                // The result is ignored: the job may have just exited.
-                self.commands.send(Command::Signal { signal, reply: oneshot::channel().0 });
-            }
-            Some(AttachInput::StdinEof) | None => {}
-        }
-        Ok(())
+        Attachment::new(connection, self.commands.clone(), stdio, event, offset, input).run(follow).await
     }
 }

@@ -31,6 +31,7 @@
 pub use host::job_log as output;
 pub use node_net::links;
 
+mod attachment;
 mod channels;
 mod commands;
 #[doc(hidden)]

@@ -9,5 +9,6 @@ mod isolation;
 mod lifecycle;
 mod load;
 mod monitoring;
+mod output;
 mod run;
 mod upgrade;

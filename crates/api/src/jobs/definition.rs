@@ -47,6 +47,9 @@ pub struct JobDefinition {
     /// The initial size of that terminal.
     #[serde(default)]
     pub window: crate::process::exec::WindowSize,
+    /// The client that reads the job's output in the foreground.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_reader: Option<crate::FirstReader>,
     /// Where the job may run.
     #[serde(default, skip_serializing_if = "Constraints::is_empty")]
     pub constraints: Constraints,
@@ -105,6 +108,7 @@ impl JobDefinition {
             health,
             terminal,
             window,
+            first_reader: None,
             constraints,
             net_threads,
             tcp: None,
@@ -290,6 +294,7 @@ impl JobDefinition {
             container: _,
             added: _,
             own_volumes: _,
+            first_reader: _,
             replaces: _,
         } = self;
         let options = [

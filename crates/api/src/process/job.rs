@@ -140,12 +140,18 @@ pub struct ExitFile {
     /// Whether the OOM killer killed a process of the job.
     #[serde(default)]
     pub out_of_memory: bool,
+    /// The length of the job's output, in bytes. The log is shorter if its disk was full.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub output_bytes: Option<u64>,
+    /// Whether the shim went on to deliver data that the job had sent, and needs the job's addresses until it exits.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_delivering: bool,
 }
 
 impl ExitFile {
     /// The record of a job that has just terminated.
     pub fn now(exit: Exit) -> ExitFile {
-        ExitFile { exit, finished_ms: unix_ms(), out_of_memory: false }
+        ExitFile { exit, finished_ms: unix_ms(), out_of_memory: false, output_bytes: None, is_delivering: false }
     }
 }
 

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::added_containers::{ContainerRequest, split_selector};
-use api::{ApiError, AttachEvent, AttachInput, Connection, ErrorKind, Output, Reply, ShimRequest};
+use api::{ApiError, AttachEvent, AttachInput, Connection, ErrorKind, Output, Reply, ShimRequest, Stream};
 use daemon_node::node::containers::Part;
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::node::{Node, locate};
 use daemon_node::peer::{PeerStream, protocol, request};
 use daemon_node::task::{self, boxed};
-use host::job_log::{Frame, Reader, Snapshot};
+use host::job_log::{Frame, Snapshot};
 use tokio::sync::mpsc;
 
 use crate::follow::{Closure, LOCATE_TIMEOUT, Retries};
@@ -30,6 +30,8 @@ const QUEUE: usize = 16;
 /// How long the report of a job's exit waits for its name and addresses to be released, so that the next job can use
 /// them at once.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the job's shim may take to confirm that a client has detached.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An open stream of a job's output and input. It ends when `events` ends; dropping it detaches.
 #[derive(Debug)]
@@ -84,9 +86,15 @@ pub fn local(part: Part, request: Request) -> Attachment {
         // The shim sent no final event; the supervisor finds out how the job exited.
         let last = match Closure::of(job).await {
             Closure::Exited(ended) => {
-                from_log(&part, &mut next, &pump).await;
-                job.wait_released(RELEASE_TIMEOUT).await;
-                AttachEvent::Exited(part.status().and_then(|(own, _)| own.exit).map_or(ended.exit, |own| own.exit))
+                let end = ended.output_bytes.filter(|_| part.added().is_none());
+                match send_rest(&part, next, end, &pump).await {
+                    Ok(()) => {
+                        job.wait_released(RELEASE_TIMEOUT).await;
+                        let own = part.status().and_then(|(own, _)| own.exit);
+                        AttachEvent::Exited(own.map_or(ended.exit, |own| own.exit))
+                    }
+                    Err(error) => AttachEvent::Failed(unreadable(job, &error)),
+                }
             }
             Closure::Moved(to) => AttachEvent::Moved { node: to },
             Closure::Failed(error) => AttachEvent::Failed(error),
@@ -117,13 +125,19 @@ async fn send_existing_output(part @ Part { job, .. }: &Part, request: &Request,
 async fn send_log(snapshot: io::Result<Snapshot>, request: &Request, pump: &Pump) -> io::Result<()> {
     let snapshot = snapshot?;
     let tail = request.tail.map_or(Ok(0), |lines| snapshot.tail_offset(lines))?;
-    for frame in snapshot.frames(request.from_offset.max(tail)) {
+    send_frames(&snapshot, request.from_offset.max(tail), pump).await.map(drop)
+}
+
+/// Sends the output from `next` on, and returns the offset reached.
+async fn send_frames(snapshot: &Snapshot, mut next: u64, pump: &Pump) -> io::Result<u64> {
+    for frame in snapshot.frames(next) {
         let Frame { stream, offset, bytes, .. } = frame?;
+        next = offset + bytes.len() as u64;
         if pump.events.send(AttachEvent::Output(Output { stream, offset, bytes })).await.is_err() {
-            return Ok(());
+            break;
         }
     }
-    Ok(())
+    Ok(next)
 }
 
 /// Forwards events and input between a shim and the pump. `true` after a final event, or when the client has detached.
@@ -181,24 +195,15 @@ async fn from_shim(part @ Part { job, container }: &Part, request: &Request, nex
     }
 }
 
-async fn from_log(part @ Part { job, .. }: &Part, next: &mut u64, pump: &Pump) {
-    let mut reader = Reader::new(&part.log(), *next);
-    loop {
-        match reader.next_frame() {
-            Ok(Some(frame)) => {
-                *next = frame.offset + frame.bytes.len() as u64;
-                let output = Output { stream: frame.stream, offset: frame.offset, bytes: frame.bytes };
-                if pump.events.send(AttachEvent::Output(output)).await.is_err() {
-                    return;
-                }
-            }
-            Ok(None) => return,
-            Err(error) => {
-                tracing::warn!(job = job.label(), %error, "can't read the job's output");
-                return;
-            }
-        }
+/// Sends the output of an exited job from `next` on, and marks a gap if the log stops short of `end`. The snapshot
+/// outlasts the job's removal.
+async fn send_rest(part: &Part, next: u64, end: Option<u64>, pump: &Pump) -> io::Result<()> {
+    let reached = send_frames(&Snapshot::take(&part.log())?, next, pump).await?;
+    if let Some(offset) = end.filter(|end| *end > reached) {
+        // The client may have detached.
+        let _ = pump.events.send(AttachEvent::Output(Output { stream: Stream::Out, offset, bytes: Vec::new() })).await;
     }
+    Ok(())
 }
 
 /// Whether an event is the last of its stream. In a stream of [`following`] others can come after `Moved`.
@@ -296,6 +301,9 @@ pub fn following(node: Arc<Node>, node_name: String, request: Request) -> Attach
             pending: VecDeque::new(),
             accepted: 0,
             eof: false,
+            receipt: None,
+            takes_receipts: false,
+            has_detached: false,
             retries: Retries::new(LOCATE_TIMEOUT),
         };
         follower.run().await;
@@ -313,6 +321,11 @@ struct Follower {
     pending: VecDeque<(u64, Vec<u8>)>,
     accepted: u64,
     eof: bool,
+    /// The client's latest receipt; sent again to the job's next shim.
+    receipt: Option<AttachInput>,
+    /// Whether the current attachment has announced that it takes receipts.
+    takes_receipts: bool,
+    has_detached: bool,
     retries: Retries,
 }
 
@@ -330,7 +343,11 @@ impl Follower {
     async fn run(mut self) {
         loop {
             let ending = match at(&self.node, &self.node_name, self.request.clone()).await {
-                Ok(attachment) => self.pass(attachment).await,
+                Ok(mut attachment) => {
+                    let ending = self.pass(&mut attachment).await;
+                    self.detach(attachment).await;
+                    ending
+                }
                 Err(error) => Ending::Lost(error),
             };
             match ending {
@@ -358,7 +375,8 @@ impl Follower {
     }
 
     /// Forwards events and input until the job moves or the connection breaks.
-    async fn pass(&mut self, mut attachment: Attachment) -> Ending {
+    async fn pass(&mut self, attachment: &mut Attachment) -> Ending {
+        self.takes_receipts = false;
         let gone = || Ending::Lost(ApiError::new(ErrorKind::Unavailable, "the job's node closed the connection"));
         for (offset, bytes) in &self.pending {
             let again = AttachInput::Stdin { offset: *offset, bytes: bytes.clone() };
@@ -378,7 +396,7 @@ impl Follower {
                     Some(AttachEvent::Failed(error)) if error.kind == ErrorKind::Unavailable => return Ending::Lost(error),
                     Some(event) => {
                         self.retries.reset();
-                        let Some(event) = self.note(event) else { continue };
+                        let Some(event) = self.note(event, attachment) else { continue };
                         let last = is_final(&event);
                         if self.pump.events.send(event).await.is_err() || last {
                             return Ending::Over;
@@ -387,20 +405,34 @@ impl Follower {
                 },
                 message = self.pump.input.recv(), if input_open => match message {
                     None => input_open = false,
-                    Some(message) => self.pass_input(message, &attachment),
+                    Some(message) => self.pass_input(message, attachment),
                 },
                 () = self.pump.events.closed() => return Ending::Over,
             }
         }
     }
 
+    /// Tells the job's shim if the client has left, and waits until that has arrived.
+    async fn detach(&mut self, mut attachment: Attachment) {
+        while self.pump.events.is_closed()
+            && let Ok(message) = self.pump.input.try_recv()
+        {
+            self.pass_input(message, &attachment);
+        }
+        if self.has_detached && self.takes_receipts && attachment.input.send(AttachInput::Detach).is_ok() {
+            // Otherwise the shim gives the client up after a timeout of its own.
+            let _ =
+                tokio::time::timeout(DETACH_TIMEOUT, async { while attachment.events.recv().await.is_some() {} }).await;
+        }
+    }
+
     /// Updates the stream offsets, and trims output that was already forwarded.
-    fn note(&mut self, event: AttachEvent) -> Option<AttachEvent> {
+    fn note(&mut self, event: AttachEvent, attachment: &Attachment) -> Option<AttachEvent> {
         match event {
             AttachEvent::Output(mut output) => {
                 let known =
                     usize::try_from(self.request.from_offset.saturating_sub(output.offset)).unwrap_or(usize::MAX);
-                if known >= output.bytes.len() {
+                if known > 0 && known >= output.bytes.len() {
                     return None;
                 }
                 output.bytes.drain(..known);
@@ -408,11 +440,16 @@ impl Follower {
                 self.request.from_offset = output.offset + output.bytes.len() as u64;
                 Some(AttachEvent::Output(output))
             }
-            AttachEvent::Accepted { bytes } => {
+            AttachEvent::Accepted { bytes, takes_receipts } => {
+                if !std::mem::replace(&mut self.takes_receipts, takes_receipts)
+                    && let Some(receipt) = self.receipt.clone()
+                {
+                    self.pass_input(receipt, attachment);
+                }
                 self.accepted = self.accepted.max(bytes);
                 let accepted = self.accepted;
                 self.pending.retain(|(offset, bytes)| offset + bytes.len() as u64 > accepted);
-                Some(AttachEvent::Accepted { bytes: accepted })
+                Some(AttachEvent::Accepted { bytes: accepted, takes_receipts })
             }
             other => Some(other),
         }
@@ -422,6 +459,16 @@ impl Follower {
         match &message {
             AttachInput::Stdin { offset, bytes } => self.pending.push_back((*offset, bytes.clone())),
             AttachInput::StdinEof => self.eof = true,
+            AttachInput::Receipt { .. } => {
+                self.receipt = Some(message.clone());
+                if !self.takes_receipts {
+                    return;
+                }
+            }
+            AttachInput::Detach => {
+                self.has_detached = true;
+                return;
+            }
             AttachInput::Signal { signal } => {
                 // Not sent over this connection, where the signal would be lost if the job moved at this moment.
                 let (node, id, signal) = (Arc::clone(&self.node), self.request.id.clone(), *signal);

@@ -484,14 +484,14 @@ async fn stream_job(
     let accepted = AtomicU64::new(0);
     let output = async {
         while let Some(event) = events.recv().await {
-            if let AttachEvent::Accepted { bytes } = event {
+            if let AttachEvent::Accepted { bytes, .. } = event {
                 accepted.store(bytes, Relaxed);
             }
             sender.send(&event).await?;
         }
         Ok(())
     };
-    let input = async {
+    let forward_input = async {
         let mut first = None;
         while let Some(message) = receiver.receive::<AttachInput>().await? {
             if access != Access::Full {
@@ -512,10 +512,13 @@ async fn stream_job(
         }
         Ok(())
     };
-    tokio::select! {
+    let ended = tokio::select! {
         ended = output => ended,
-        ended = input => ended,
-    }
+        ended = forward_input => ended,
+    };
+    // A daemon that exits never gets here, so the job then keeps its output for the client's return.
+    let _ = input.send(AttachInput::Detach);
+    ended
 }
 
 /// Responds with the job's description, then streams its packets until the job exits or the client disconnects.

@@ -376,7 +376,7 @@ impl Container {
                 };
                 match event {
                     AttachEvent::Output(output) => outputs.write(&output).await?,
-                    AttachEvent::Accepted { bytes } => input.accept(bytes),
+                    AttachEvent::Accepted { bytes, .. } => input.accept(bytes),
                     AttachEvent::Exited(exit) => return Ok(status_of(exit)),
                     AttachEvent::Failed(error) => return Err(error.into()),
                     AttachEvent::Moved { .. } | AttachEvent::CaughtUp => {}

@@ -254,7 +254,8 @@ pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     }
     let net_threads = definition.as_ref().and_then(|definition| definition.net_threads);
     let window = definition.as_ref().filter(|definition| definition.terminal).map(|definition| definition.window);
-    let (stdio, ends) = Stdio::create(&shared.paths.output(), &sandbox, user, window)
+    let reader = definition.as_ref().and_then(|definition| definition.first_reader);
+    let (stdio, ends) = Stdio::create(&shared.paths.output(), &sandbox, user, window, reader)
         .context("can't create the job's standard streams")?;
     shared.stdio.send_replace(Some(Arc::clone(&stdio)));
     let mut launch = command(shared, ends)?;

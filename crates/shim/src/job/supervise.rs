@@ -275,7 +275,8 @@ impl Job {
             mounts::limit(shared, sandbox)?;
             shared.limit()?;
             let window = added.definition.terminal.then_some(added.definition.window);
-            let created = self.stdio.add(name, &shared.paths.output_of(Some(name)), sandbox, &added.user, window);
+            let (path, reader) = (shared.paths.output_of(Some(name)), added.definition.first_reader);
+            let created = self.stdio.add(name, &path, sandbox, &added.user, window, reader);
             created.context("can't create the container's standard streams")
         };
         add().inspect_err(|_| drop(self.remove_container(&Member::Added(name.to_owned()))))

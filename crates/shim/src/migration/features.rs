@@ -29,6 +29,8 @@ pub struct Features {
     pub queued_data: bool,
     /// The source waits for a target that reports progress.
     pub heartbeats: bool,
+    /// The target keeps the output that clients in the foreground have yet to read.
+    pub kept_output: bool,
 }
 
 impl Features {
@@ -45,6 +47,7 @@ impl Features {
             signal_actions: true,
             queued_data: true,
             heartbeats: true,
+            kept_output: true,
         }
     }
 

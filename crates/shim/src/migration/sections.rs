@@ -104,12 +104,24 @@ impl OutputCopy {
         while let Some(number) = Frame::take_log_number(&mut self.rest[taken..])
             && let Some((frame, length)) = Frame::decode(&self.rest[taken..])?
         {
-            let mut logs = std::iter::once(&mut self.log).chain(self.added.iter_mut().map(|(_, log)| log));
-            logs.nth(number.into()).ok_or(io::ErrorKind::InvalidData)?.append_frame(&frame)?;
+            self.log(number)?.append_frame(&frame)?;
             taken += length;
         }
         self.rest.drain(..taken);
         Ok(())
+    }
+
+    /// Applies [`Log::keep_from`] to a log. Its files here may be smaller than on the source.
+    ///
+    /// # Errors
+    /// There is no such log.
+    pub fn keep_from(&mut self, number: u8, offset: u64) -> io::Result<()> {
+        self.log(number).map(|log| log.keep_from(Some(offset)))
+    }
+
+    fn log(&mut self, number: u8) -> io::Result<&mut Log> {
+        let mut logs = std::iter::once(&mut self.log).chain(self.added.iter_mut().map(|(_, log)| log));
+        logs.nth(number.into()).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
     /// The job's log and those of its added containers, with all whole frames.

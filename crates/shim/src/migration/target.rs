@@ -251,6 +251,9 @@ impl Receiving<'_> {
                 self.parts.output.append(data)?;
                 self.sections.count(SectionKind::Output, data);
             }
+            Message::Pages { process: extension::KEPT_OUTPUT, address, data: [number] } => {
+                self.parts.output.keep_from(*number, *address)?;
+            }
             Message::Section { kind: SectionKind::Preview, data } => {
                 self.parts
                     .make_sockets(&checkpoint::Preview::from_bytes(data).map_err(undecodable("a preview"))?, tree)?;

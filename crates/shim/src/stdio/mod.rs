@@ -3,27 +3,29 @@
 //! One thread, the stdio pump, copies the data. Its state is behind one lock, so that a migration can take the lock,
 //! drain the paused job's pipes into the log, and park the pump. No data is copied until the job runs again.
 //!
-//! The pump stops reading output while log rotation would delete data that a foreground client hasn't read. The pipes
+//! The pump stops reading output while log rotation would delete data that one of the [`readers`] needs. The pipes
 //! then fill and the job blocks, as it would on a stopped terminal.
 //!
 //! Each added container has streams and a log of its own, which are frozen, resumed and finished with the job's.
 
 pub(crate) mod exec;
 pub(crate) mod execs;
+mod readers;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
 use api::exec::WindowSize;
-use api::{Stream, User, unix_ms};
+use api::{FirstReader, ReaderId, Stream, User, unix_ms};
 use checkpoint::{ExternalTerminal, Sandbox};
 use host::job_log::{Log, MAX_PIECE};
 use host::paths::JobPaths;
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -33,6 +35,7 @@ use crate::containers::table::ContainersImage;
 use crate::ends::{Ends, OUTPUTS, PipesImage};
 use crate::stdio::exec::{ExecImage, Phase};
 use crate::stdio::execs::Execs;
+use crate::stdio::readers::{ConnectionId, Readers};
 
 pub use crate::ends::ProgramEnds;
 
@@ -66,9 +69,20 @@ pub struct StdioImage {
     /// The streams of the added containers, each with its name and the first key of its pipes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     added: Vec<(String, u8, StdioImage)>,
+    /// The clients in the foreground, each with the offset from which it needs the output.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    readers: Vec<(ReaderId, u64)>,
     /// The state of the containers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub containers: Option<ContainersImage>,
+}
+
+impl StdioImage {
+    /// Removes the clients in the foreground, which don't follow a job into a checkpoint file.
+    pub fn forget_readers(&mut self) {
+        self.readers.clear();
+        self.added.iter_mut().for_each(|(_, _, own)| own.forget_readers());
+    }
 }
 
 /// The shim's side of the job's standard streams.
@@ -96,9 +110,8 @@ struct State {
     parked: bool,
     finished: bool,
     has_left: bool,
-    /// The log offset of each foreground reader, by reader ID.
-    readers: BTreeMap<u64, u64>,
-    next_reader: u64,
+    /// Changed only through [`State::with_readers`].
+    readers: Readers,
 }
 
 impl Stdio {
@@ -111,9 +124,14 @@ impl Stdio {
         sandbox: &Sandbox,
         user: Option<&User>,
         window: Option<WindowSize>,
+        reader: Option<FirstReader>,
     ) -> io::Result<(Arc<Stdio>, ProgramEnds)> {
         let (ends, program) = Ends::create(sandbox, user, window)?;
-        Ok((Stdio::with_log(Log::resume(path)?, path, ends, false)?, program))
+        let stdio = Stdio::with_log(Log::resume(path)?, path, ends, false)?;
+        if let Some(reader) = reader.and_then(FirstReader::expected).filter(|_| stdio.written() == 0) {
+            stdio.change_readers(|readers| readers.expect(reader, 0, Instant::now()));
+        }
+        Ok((stdio, program))
     }
 
     /// Creates the streams of an incoming job and its commands, with the pumps parked. `logs` hold the received output.
@@ -159,6 +177,9 @@ impl Stdio {
             state.buffer.extend(&image.input_pending);
             state.input_accepted = image.input_accepted;
             state.input_ended = image.input_ended;
+            state.with_readers(|readers| {
+                image.readers.iter().for_each(|(reader, offset)| readers.expect(*reader, *offset, Instant::now()));
+            });
             // The job may read before the pump runs, so its pending input must already be in the pipe. A terminal gets
             // its own content first.
             if image.terminal.is_none() {
@@ -181,8 +202,7 @@ impl Stdio {
             parked,
             finished: false,
             has_left: false,
-            readers: BTreeMap::new(),
-            next_reader: 0,
+            readers: Readers::default(),
         };
         let stdio = Arc::new(Stdio {
             state: Mutex::new(state),
@@ -209,9 +229,10 @@ impl Stdio {
         sandbox: &Sandbox,
         user: &User,
         window: Option<WindowSize>,
+        reader: Option<FirstReader>,
     ) -> io::Result<()> {
         let key = self.free_key(true).ok_or_else(|| io::Error::other("the job has too many commands"))?;
-        let (own, _) = Stdio::create(path, sandbox, Some(user), window)?;
+        let (own, _) = Stdio::create(path, sandbox, Some(user), window, reader)?;
         self.added().insert(name.to_owned(), (key, own));
         Ok(())
     }
@@ -289,9 +310,7 @@ impl Stdio {
         let mut state = self.lock();
         // A limited number of reads, because the job may keep writing.
         for index in 0..2 {
-            (0..READS_IN_A_ROW)
-                .take_while(|_| !state.must_wait_for_readers() && state.read_output(index))
-                .for_each(drop);
+            (0..READS_IN_A_ROW).take_while(|_| !state.log.is_full() && state.read_output(index)).for_each(drop);
         }
         let offset = state.log.next_offset();
         drop(state);
@@ -313,6 +332,16 @@ impl Stdio {
     /// The path of the output log.
     pub fn log_path(&self) -> &Path {
         &self.path
+    }
+
+    /// The total bytes of output.
+    pub fn written(&self) -> u64 {
+        self.lock().log.next_offset()
+    }
+
+    /// The oldest offset that a client in the foreground still needs.
+    pub fn needed_from(&self) -> Option<u64> {
+        self.lock().readers.oldest()
     }
 
     /// Watches the total bytes of output.
@@ -366,11 +395,16 @@ impl Stdio {
 
     /// Registers a reader in the foreground, which must not lose output to a rotation.
     pub fn hold(self: &Arc<Stdio>, offset: u64) -> Hold {
+        Hold { stdio: Arc::clone(self), connection: self.change_readers(|readers| readers.connect(offset)) }
+    }
+
+    /// Changes the readers, and wakes the pump if it waits for them.
+    fn change_readers<T>(&self, change: impl FnOnce(&mut Readers) -> T) -> T {
         let mut state = self.lock();
-        let number = state.next_reader;
-        state.next_reader += 1;
-        state.readers.insert(number, offset);
-        Hold { stdio: Arc::clone(self), number }
+        if state.log.is_full() {
+            self.wake();
+        }
+        state.with_readers(change)
     }
 
     /// Drains the paused job's output pipes into the log, parks the pump, and returns the image.
@@ -396,6 +430,7 @@ impl Stdio {
             terminal: state.ends.terminal().map(|terminal| terminal.number()),
             execs,
             added,
+            readers: state.readers.save(),
             containers: None,
         };
         drop(state);
@@ -461,16 +496,18 @@ impl Stdio {
     /// Runs the pump.
     fn run(&self) {
         loop {
-            let state = self.lock();
+            let mut state = self.lock();
             if state.finished {
                 return;
             }
-            let (reads, writes) = (!state.must_wait_for_readers(), !state.buffer.is_empty());
+            let now = Instant::now();
+            let timeout = state.with_readers(|readers| readers.expire(now)).map(|at| (at - now).into());
+            let (reads, writes) = (!state.log.is_full(), !state.buffer.is_empty());
             let watched = state.ends.watched(reads && !state.parked, writes && !state.parked);
             drop(state);
             let mut polled = vec![PollFd::new(self.wake.as_fd(), PollFlags::POLLIN)];
             polled.extend(watched.iter().map(|(fd, flags)| PollFd::new(fd.as_fd(), *flags)));
-            match poll(&mut polled, PollTimeout::NONE) {
+            match ppoll(&mut polled, timeout, None) {
                 Ok(_) | Err(Errno::EINTR) => {}
                 Err(error) => {
                     tracing::error!(%error, "the job's output can't be read any more");
@@ -485,7 +522,7 @@ impl Stdio {
             if !state.parked && !state.finished {
                 for index in 0..2 {
                     for _ in 0..READS_IN_A_ROW {
-                        if state.must_wait_for_readers() || !state.read_output(index) {
+                        if state.log.is_full() || !state.read_output(index) {
                             break;
                         }
                     }
@@ -499,8 +536,10 @@ impl Stdio {
 }
 
 impl State {
-    fn must_wait_for_readers(&self) -> bool {
-        self.log.would_rotate(MAX_PIECE) && self.readers.values().any(|at| *at < self.log.kept_by_rotation())
+    fn with_readers<T>(&mut self, change: impl FnOnce(&mut Readers) -> T) -> T {
+        let result = change(&mut self.readers);
+        self.log.keep_from(self.readers.oldest());
+        result
     }
 
     fn drain_outputs(&mut self) {
@@ -527,26 +566,28 @@ impl State {
 #[derive(Debug)]
 pub struct Hold {
     stdio: Arc<Stdio>,
-    number: u64,
+    connection: ConnectionId,
 }
 
 impl Hold {
-    /// The reader has read everything before `offset`.
-    pub fn advance(&self, offset: u64) {
-        let mut state = self.stdio.lock();
-        let waited = state.must_wait_for_readers();
-        state.readers.insert(self.number, offset);
-        let waits = state.must_wait_for_readers();
-        drop(state);
-        if waited && !waits {
-            self.stdio.wake();
-        }
+    /// See [`Readers::note_sent`].
+    pub fn note_sent(&self, offset: u64) {
+        self.stdio.change_readers(|readers| readers.note_sent(self.connection, offset));
+    }
+
+    /// See [`Readers::note_receipt`].
+    pub fn note_receipt(&self, reader: ReaderId, offset: u64) {
+        self.stdio.change_readers(|readers| readers.note_receipt(self.connection, reader, offset));
+    }
+
+    /// See [`Readers::detach`].
+    pub fn detach(&self) {
+        self.stdio.change_readers(|readers| readers.detach(self.connection));
     }
 }
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        self.stdio.lock().readers.remove(&self.number);
-        self.stdio.wake();
+        self.stdio.change_readers(|readers| readers.disconnect(self.connection, Instant::now()));
     }
 }

@@ -1,4 +1,7 @@
 //! `migd logs`.
+//!
+//! The job doesn't wait for this command. Output that its log lacks is reported on standard error, and a gap after the
+//! first part also fails the command.
 
 use std::collections::VecDeque;
 use std::io;
@@ -53,13 +56,25 @@ pub async fn logs(target: &Target, args: LogsArgs) -> anyhow::Result<ExitCode> {
     let mut logs = Vec::new();
     for job in std::iter::once(job).chain(more) {
         let (job, connection) = client.stream(&request::Logs::new(job, follow, tail)).await?;
-        logs.push(Log { client: client.clone(), job, connection, follow, next: 0 });
+        logs.push(Log {
+            client: client.clone(),
+            job,
+            connection,
+            follow,
+            next: None,
+            lines_due: tail,
+            start: 0,
+            has_gap: false,
+        });
     }
     if let ([log], false) = (&mut logs[..], needs_times) {
         let mut sink = Sink::default();
-        while let Some(output) = log.read().await?
-            && !sink.write(&output)?
-        {}
+        while let Some(output) = log.read().await? {
+            log.report_start();
+            if sink.write(&output)? {
+                break;
+            }
+        }
         return Ok(ExitCode::SUCCESS);
     }
     let width = logs.iter().map(|log| log.job.name.len()).max().filter(|_| is_merged);
@@ -82,7 +97,7 @@ pub async fn logs(target: &Target, args: LogsArgs) -> anyhow::Result<ExitCode> {
             sender
         });
         shared = follow.then(|| sender.clone());
-        tasks.spawn(async move { split(index, log, clock, sender).await.inspect_err(failure::show).is_ok() });
+        tasks.spawn(async move { split(index, log, clock, since, sender).await.inspect_err(failure::show).is_ok() });
     }
     drop(shared);
     let mut heads = Vec::new();
@@ -107,8 +122,13 @@ struct Log {
     job: JobView,
     connection: Connection,
     follow: bool,
-    /// The offset up to which it was read.
-    next: u64,
+    /// The offset up to which it was read; `None` before the first part.
+    next: Option<u64>,
+    /// How many of the lines that `--tail` has requested are still to come.
+    lines_due: Option<u64>,
+    /// The offset of the first part, until it has been reported.
+    start: u64,
+    has_gap: bool,
 }
 
 impl Log {
@@ -117,20 +137,60 @@ impl Log {
         loop {
             match self.connection.receive::<AttachEvent>().await {
                 Ok(Some(AttachEvent::Output(output))) => {
-                    self.next = output.offset + output.bytes.len() as u64;
+                    self.note(&output);
                     return Ok(Some(output));
                 }
                 Ok(Some(AttachEvent::Accepted { .. } | AttachEvent::Moved { .. })) => {}
-                Ok(Some(AttachEvent::CaughtUp | AttachEvent::Exited(_))) => return Ok(None),
+                Ok(Some(AttachEvent::CaughtUp | AttachEvent::Exited(_))) => {
+                    // With `--tail`, only too few lines show that the wanted output began earlier. The last line may
+                    // lack its newline.
+                    self.lines_due.take_if(|lines| *lines > 1);
+                    self.report_start();
+                    anyhow::ensure!(!self.has_gap, "the output of job {} is incomplete", self.job.name);
+                    return Ok(None);
+                }
                 Ok(Some(AttachEvent::Failed(error))) => return Err(ClientError::from(error).into()),
-                Ok(None) if self.follow => {
+                Ok(None) | Err(_) if self.follow => {
                     output::inform("lost the connection to the daemon; reconnecting");
-                    let again = request::Attach::new(self.job.id.clone(), self.next, false);
-                    self.connection = open_with_retry(&self.client, &again).await?;
+                    let id = self.job.id.clone();
+                    self.connection = match self.next {
+                        Some(next) => open_with_retry(&self.client, &request::Attach::new(id, next, false)).await?,
+                        None => open_with_retry(&self.client, &request::Logs::new(id, true, self.lines_due)).await?,
+                    };
                 }
                 Ok(None) => return Err(self.client.broken(io::ErrorKind::UnexpectedEof.into()).into()),
                 Err(error) => return Err(self.client.broken(error).into()),
             }
+        }
+    }
+
+    fn note(&mut self, Output { offset, bytes, .. }: &Output) {
+        match self.next.replace(offset + bytes.len() as u64) {
+            None => self.start = *offset,
+            Some(next) if next < *offset => {
+                self.has_gap = true;
+                let (missing, JobView { name, node, .. }) = (offset - next, &self.job);
+                output::warning(&format!(
+                    "{missing} bytes of the output of job {name} on node {node} are missing here: its log was rotated \
+                     before they were read, or its disk was full"
+                ));
+            }
+            Some(_) => {}
+        }
+        if let Some(lines) = &mut self.lines_due {
+            *lines = lines.saturating_sub(bytes.split(|byte| *byte == b'\n').count() as u64 - 1);
+        }
+    }
+
+    /// Reports once that the log doesn't reach back to the job's start, unless `--tail` may be the reason.
+    fn report_start(&mut self) {
+        if self.lines_due.is_none()
+            && let missing @ 1.. = std::mem::take(&mut self.start)
+        {
+            output::warning(&format!(
+                "the log of job {} lacks the first {missing} bytes of its output, and may begin in the middle of a line",
+                self.job.name
+            ));
         }
     }
 }
@@ -212,11 +272,22 @@ impl Line {
 }
 
 /// Splits a log into lines, until it ends or `lines` is closed.
-async fn split(job: usize, mut log: Log, mut clock: Clock, lines: mpsc::Sender<Line>) -> anyhow::Result<()> {
+async fn split(
+    job: usize,
+    mut log: Log,
+    mut clock: Clock,
+    since: Option<u64>,
+    lines: mpsc::Sender<Line>,
+) -> anyhow::Result<()> {
     // The unfinished lines of standard output and standard error.
     let mut partial: [Option<Line>; 2] = [None, None];
     while let Some(Output { stream, offset, bytes }) = log.read().await? {
         let time_ms = clock.time_of(offset).await;
+        if since.is_some_and(|since| time_ms < since) {
+            // The missing output is older still.
+            log.start = 0;
+        }
+        log.report_start();
         let slot = &mut partial[usize::from(stream == Stream::Err)];
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             slot.get_or_insert_with(|| Line { job, stream, time_ms, bytes: Vec::new() }).bytes.extend(piece);

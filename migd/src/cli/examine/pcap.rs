@@ -9,7 +9,7 @@ use anyhow::Context;
 
 use crate::cli::Target;
 use crate::cli::shared::output::inform;
-use crate::cli::shared::streams::open_with_retry;
+use crate::cli::shared::streams::{open_with_retry, random_id};
 use api::{CaptureEvent, ClientError, request};
 use netplane::{ENHANCED_PACKET, packet_block_header};
 
@@ -64,13 +64,6 @@ pub async fn capture(target: &Target, args: PcapArgs) -> anyhow::Result<ExitCode
     }
     inform(&format!("{} packets captured, {} dropped", output.packets, output.dropped));
     Ok(ExitCode::SUCCESS)
-}
-
-fn random_id() -> io::Result<u64> {
-    use std::io::Read;
-    let mut bytes = [0; 8];
-    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-    Ok(u64::from_ne_bytes(bytes))
 }
 
 /// The output file, with a count of the packets in it.

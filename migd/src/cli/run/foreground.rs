@@ -1,6 +1,7 @@
 //! `migd run`: streams a job's output from whichever node it runs on.
 //!
-//! The stream continues across migrations. After a daemon restart, the command reattaches at its last offset.
+//! The stream continues across migrations. After a daemon restart, the command reattaches at its last offset. Its
+//! receipts make the job's log keep what it has yet to print. If output is missing all the same, the command fails.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -10,15 +11,16 @@ use std::process::ExitCode;
 use anyhow::Context;
 use tokio::sync::mpsc;
 
+use super::printer::Printer;
 use crate::cli::Target;
 use crate::cli::arguments::RunArgs;
 use crate::cli::examine::attach::{self, AttachArgs};
-use crate::cli::shared::output::inform;
-use crate::cli::shared::streams::{Sink, forwarded_signals, open_with_retry, read_stdin};
+use crate::cli::shared::output::{inform, warning};
+use crate::cli::shared::streams::{forwarded_signals, open_with_retry, random_id, read_stdin};
 use api::exec::ExecReply;
 use api::{
     ApiError, AttachEvent, AttachInput, Client, ClientError, Connection, ContainerOptions, ErrorKind, Exit, Isolation,
-    Limits, Receiver, RunRequest, Sender, request,
+    Limits, ReaderId, Receiver, RunRequest, Sender, request,
 };
 
 /// Bytes of standard input that may be sent before the job's shim has accepted them.
@@ -81,6 +83,8 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     if let Some(option) = definition.docker_option() {
         crate::cli::shared::new_options::require_support(&client, option).await?;
     }
+    let (is_foreground, reader) = (!args.detach && !args.ready.wait, ReaderId(random_id()?));
+    definition.first_reader = is_foreground.then(|| api::FirstReader::new(reader));
     let job = match args.job {
         Some(job) => {
             crate::cli::shared::new_options::require_support(&client, "--job").await?;
@@ -89,7 +93,7 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
         }
         None => client.call(&request::Run::new(definition)).await?,
     };
-    if args.detach || args.ready.wait {
+    if !is_foreground {
         let print_failed =
             || format!("job {} ({}) runs in the background, but its ID can't be printed", job.name, job.id);
         crate::cli::shared::output::result(&job, &format!("{}\n", job.id)).with_context(print_failed)?;
@@ -97,7 +101,7 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     }
     let mut console = ExecReply::default();
     (console.id, console.name, console.node, console.terminal) = (job.id, job.name, job.node, args.terminal.tty);
-    let mut session = Session::new(client.clone(), &console);
+    let mut session = Session::new(client.clone(), &console, reader);
     let code = match console.terminal {
         true => session.interact(&console, args.terminal.interactive).await?,
         false => ExitCode::from(session.run(read_stdin()).await?.shell_status()),
@@ -110,7 +114,7 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
 pub async fn attach(target: &Target, args: AttachArgs) -> anyhow::Result<ExitCode> {
     let client = target.client()?;
     let console = attach::describe(&client, args.job).await?;
-    Session::new(client, &console).interact(&console, !args.no_stdin).await
+    Session::new(client, &console, ReaderId(random_id()?)).interact(&console, !args.no_stdin).await
 }
 
 /// Builds the job's environment from the inherited part of this process's, then the files, then the options; later
@@ -161,10 +165,13 @@ struct Session {
     job: ExecReply,
     /// The node where the job runs.
     node: String,
-    /// The offset up to which output was printed.
-    next: u64,
+    reader: ReaderId,
+    /// Whether the current connection has announced that it takes receipts.
+    sends_receipts: bool,
     input: Input,
-    sink: Sink,
+    printer: Printer,
+    /// The number of SIGPIPEs that the job was sent.
+    broken_pipes: usize,
 }
 
 /// Tracks how much of standard input the job's shim has accepted.
@@ -187,9 +194,10 @@ enum Disconnect {
 }
 
 impl Session {
-    fn new(client: Client, job: &ExecReply) -> Self {
+    fn new(client: Client, job: &ExecReply, reader: ReaderId) -> Self {
         let input = Input { read: job.input_bytes, accepted: job.input_bytes, ..Input::default() };
-        Self { client, job: job.clone(), node: job.node.clone(), next: job.output_bytes, input, sink: Sink::default() }
+        let (node, printer) = (job.node.clone(), Printer::start(job.output_bytes));
+        Self { client, job: job.clone(), node, reader, sends_receipts: false, input, printer, broken_pipes: 0 }
     }
 
     async fn interact(mut self, job: &ExecReply, has_input: bool) -> anyhow::Result<ExitCode> {
@@ -198,9 +206,22 @@ impl Session {
 
     async fn run(&mut self, mut stdin: attach::Stdin) -> anyhow::Result<Exit> {
         let mut signals = forwarded_signals()?;
+        let exit = self.follow(&mut signals, &mut stdin).await;
+        tokio::select! {
+            biased;
+            () = self.printer.flush() => {}
+            Some(signal) = signals.recv() => {
+                anyhow::bail!("signal {signal} has interrupted the printing of the output of job {}", self.job.name);
+            }
+        }
+        self.check_printer().and(exit)
+    }
+
+    /// Receives the job's output until it exits.
+    async fn follow(&mut self, signals: &mut mpsc::Receiver<i32>, stdin: &mut attach::Stdin) -> anyhow::Result<Exit> {
         loop {
-            let (receiver, sender) = self.connect(&mut signals).await?.split();
-            match self.relay(receiver, sender, &mut signals, &mut stdin).await? {
+            let (receiver, sender) = self.connect(signals).await?.split();
+            match self.relay(receiver, sender, signals, stdin).await? {
                 Disconnect::Exited(exit) => {
                     if exit == Exit::Lost {
                         inform(&format!("job {} was lost: its shim on node {} died", self.job.name, self.node));
@@ -219,11 +240,14 @@ impl Session {
 
     /// Attaches at the offset reached; waits for a daemon that is restarting.
     async fn connect(&mut self, signals: &mut mpsc::Receiver<i32>) -> anyhow::Result<Connection> {
-        let request = request::Attach::new(self.job.id.clone(), self.next, true);
+        let request = request::Attach::new(self.job.id.clone(), self.printer.queued(), true);
+        self.sends_receipts = false;
         // Signals end this wait only while the daemon is down; otherwise the daemon forwards them to the job.
         match self.client.stream(&request).await {
             Ok((_, connection)) => return Ok(connection),
-            Err(error @ ClientError::Api(_)) => return Err(error.into()),
+            Err(ClientError::Api(error)) if error.kind != ErrorKind::Unavailable => {
+                return Err(ClientError::Api(error).into());
+            }
             Err(_) => {}
         }
         tokio::select! {
@@ -260,8 +284,8 @@ impl Session {
         loop {
             let may_read = !self.input.eof && self.input.read - self.input.accepted < WINDOW;
             let message = tokio::select! {
-                event = receiver.receive::<AttachEvent>() => match event {
-                    Ok(Some(event)) => match self.handle_event(event).await? {
+                event = receiver.receive::<AttachEvent>(), if self.printer.has_room() => match event {
+                    Ok(Some(event)) => match self.handle_event(event)? {
                         Action::Exited(exit) => return Ok(Disconnect::Exited(exit)),
                         Action::Reply(message) => Some(message),
                         Action::Nothing => None,
@@ -269,6 +293,15 @@ impl Session {
                     Ok(None) => return Ok(Disconnect::Broken(io::ErrorKind::UnexpectedEof.into())),
                     Err(error) => return Ok(Disconnect::Broken(error)),
                 },
+                () = self.printer.advanced() => {
+                    self.check_printer()?;
+                    // When the reader of the output is gone, the job gets SIGPIPE, as it would without migd.
+                    let broken_pipes = self.printer.progress().broken_pipes;
+                    if std::mem::replace(&mut self.broken_pipes, broken_pipes) < broken_pipes {
+                        let _ = outbox.send(AttachInput::Signal { signal: nix::libc::SIGPIPE });
+                    }
+                    self.sends_receipts.then(|| self.receipt())
+                }
                 Some(signal) = signals.recv() => Some(AttachInput::Signal { signal }),
                 bytes = stdin.recv(), if may_read => Some(self.input.take(bytes.flatten())),
             };
@@ -278,29 +311,48 @@ impl Session {
         }
     }
 
-    async fn handle_event(&mut self, event: AttachEvent) -> anyhow::Result<Action> {
+    fn receipt(&self) -> AttachInput {
+        AttachInput::Receipt { reader: self.reader, offset: self.printer.progress().printed }
+    }
+
+    fn check_printer(&self) -> anyhow::Result<()> {
+        let (name, Some(error)) = (&self.job.name, self.printer.progress().failure) else { return Ok(()) };
+        let error = ApiError::new(ErrorKind::Internal, format!("can't print the output of job {name}: {error}"));
+        Err(error.hint(self.remains()).into())
+    }
+
+    /// Fails if output is missing before `offset`. A person at a terminal only gets a warning.
+    fn check_continuity(&self, offset: u64) -> Result<(), ApiError> {
+        let (name, node, next) = (&self.job.name, &self.node, self.printer.queued());
+        let Some(missing @ 1..) = offset.checked_sub(next) else { return Ok(()) };
+        let message = format!(
+            "the output of job {name} is incomplete: its log on node {node} lacks {missing} bytes after the first {next}, \
+             because the disk was full or the log was rotated while this command was disconnected"
+        );
+        if self.job.terminal {
+            warning(&message);
+            return Ok(());
+        }
+        Err(ApiError::new(ErrorKind::Internal, message).hint(self.remains()))
+    }
+
+    /// The hint for a failure that leaves the job behind.
+    fn remains(&self) -> String {
+        let name = &self.job.name;
+        format!("the job may still be running: `migd logs {name}` shows its output, `migd kill {name}` stops it")
+    }
+
+    fn handle_event(&mut self, event: AttachEvent) -> anyhow::Result<Action> {
         match event {
             AttachEvent::Output(output) => {
-                self.next = output.offset + output.bytes.len() as u64;
-                // When the reader of the output is gone, the job gets SIGPIPE, as it would without migd.
-                let print_failed = |error: io::Error| {
-                    let name = &self.job.name;
-                    ApiError::new(ErrorKind::Internal, format!("can't print the output of job {name}: {error}")).hint(
-                        format!(
-                            "the job is still running: `migd logs {name}` shows its output, `migd kill {name}` stops it"
-                        ),
-                    )
-                };
-                let gone = self.sink.write(&output).map_err(print_failed)?;
-                Ok(if gone {
-                    Action::Reply(AttachInput::Signal { signal: nix::libc::SIGPIPE })
-                } else {
-                    Action::Nothing
-                })
-            }
-            AttachEvent::Accepted { bytes } => {
-                self.input.accept(bytes);
+                self.check_continuity(output.offset)?;
+                self.printer.push(output);
                 Ok(Action::Nothing)
+            }
+            AttachEvent::Accepted { bytes, takes_receipts } => {
+                self.input.accept(bytes);
+                let is_first = takes_receipts && !std::mem::replace(&mut self.sends_receipts, true);
+                Ok(if is_first { Action::Reply(self.receipt()) } else { Action::Nothing })
             }
             AttachEvent::Moved { node } => {
                 self.node = node;

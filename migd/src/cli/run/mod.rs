@@ -7,6 +7,7 @@ pub mod health;
 pub mod kill;
 pub mod lifecycle;
 pub mod placement;
+mod printer;
 pub mod ready;
 pub mod refresh;
 pub mod settings;

@@ -1,10 +1,12 @@
 //! Opens the event streams of a job, prints its output, and collects its input and signals.
 
 use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use api::{Client, ClientError, Connection, Output, Request, Stream};
+use api::{Client, ClientError, Connection, ErrorKind, Output, Request, Stream};
 use host::stdout::write_error;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -15,13 +17,22 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum size of one read from standard input.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// Opens a stream, retrying while the daemon restarts.
+/// Draws an ID by which a job's shim recognizes this client.
+pub fn random_id() -> io::Result<u64> {
+    let mut bytes = [0; 8];
+    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
+    Ok(u64::from_ne_bytes(bytes))
+}
+
+/// Opens a stream, retrying while the daemon or that of the job's node restarts.
 pub async fn open_with_retry(client: &Client, request: &impl Request) -> Result<Connection, ClientError> {
     let began = Instant::now();
     loop {
         match client.stream(request).await {
             Ok((_, connection)) => return Ok(connection),
-            Err(error @ ClientError::Api(_)) => return Err(error),
+            Err(ClientError::Api(error)) if error.kind != ErrorKind::Unavailable => {
+                return Err(ClientError::Api(error));
+            }
             Err(error) if began.elapsed() > RECONNECT_TIMEOUT => return Err(error),
             Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
         }
@@ -61,8 +72,17 @@ pub fn read_stdin() -> mpsc::Receiver<Option<Vec<u8>>> {
         let mut buffer = vec![0; CHUNK_BYTES];
         loop {
             let chunk = match io::stdin().lock().read(&mut buffer) {
-                Ok(0) | Err(_) => None,
+                Ok(0) => None,
                 Ok(count) => Some(buffer[..count].to_vec()),
+                // Another program that shares the pipe may have made it nonblocking.
+                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {
+                    let _ = poll(&mut [PollFd::new(io::stdin().as_fd(), PollFlags::POLLIN)], PollTimeout::NONE);
+                    continue;
+                }
+                Err(error) => {
+                    super::output::warning(&format!("standard input ends here, because it can't be read: {error}"));
+                    None
+                }
             };
             let last = chunk.is_none();
             if sender.blocking_send(chunk).is_err() || last {

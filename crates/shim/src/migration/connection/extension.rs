@@ -2,6 +2,7 @@
 //!
 //! The message kinds of `handoff` are fixed, so these messages are `Pages` frames whose process number no layout can
 //! contain. The state machines treat them as memory: they are valid during pre-copy and in the pause, in order.
+//! `handoff` itself uses `u32::MAX - 8` and `u32::MAX - 9` for messages to the target.
 
 /// A batch of pages; see [`super::batch`]. The address is the number of runs.
 pub const BATCH: u32 = u32::MAX;
@@ -22,5 +23,7 @@ pub const SIGNAL_ACTIONS: u32 = u32::MAX - 6;
 pub const QUEUED_DATA: u32 = u32::MAX - 7;
 /// From the target, without data: see [`crate::migration::heartbeat`]. The source's state machine never sees it.
 pub const HEARTBEAT: u32 = u32::MAX - 8;
+/// The address is the offset from which the target must keep an output log, or `u64::MAX`. The data is the log's number.
+pub const KEPT_OUTPUT: u32 = u32::MAX - 10;
 /// A notice about the pages that [post-copy](crate::migration::postcopy) leaves on the source.
 pub const POST_COPY: u32 = u32::MAX - 16;

@@ -2,6 +2,7 @@
 //!
 //! [`Driver`] performs the actions of `handoff`'s state machine: [`precopy`] while the job runs, and [`pause`] once it
 //! is stopped. [`sink`] sends memory in both phases, and [`postcopy`] leaves some for after the commit.
+//! [`output`] sends the job's logs.
 //! [`shape`] and [`convergence`] predict the downtime, also for a dry run's [`prediction`], and [`explanation`] measures it.
 
 mod breakdown;
@@ -9,6 +10,7 @@ mod convergence;
 mod explanation;
 mod file_rounds;
 mod last_pass;
+mod output;
 mod pace;
 mod pause;
 mod postcopy;
@@ -28,10 +30,9 @@ use api::{
     ApiError, ErrorKind, IN_FILE, MigrationEvent, MigrationOutcome, NodeAddress, Obstacle, ShimEvent, ShimState,
     SocketPlacement,
 };
-use handoff::message::{Claim, Message, Offer, SectionKind};
+use handoff::message::{Claim, Message, Offer};
 use handoff::source::{Action, Event, Outcome as Ended};
 use handoff::{Limits, Source, Timer};
-use host::job_log::Reader;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::commands::Departure;
@@ -45,6 +46,7 @@ use crate::migration::{SocketsOffer, error_chain, forward_queued_packets, pack};
 use crate::stdio::StdioImage;
 use crate::stdio::exec::Phase;
 use crate::{daemon, obstacles};
+use output::Outputs;
 use precopy::Precopy;
 use shape::Shape;
 use watchdog::Watchdog;
@@ -97,9 +99,7 @@ struct Driver {
     clocks: checkpoint::preflight::offer::Clocks,
     progress: UnboundedSender<MigrationEvent>,
     stats: Stats,
-    /// The logs of the job and of its added containers.
-    outputs: Vec<Reader>,
-    output_bytes: u64,
+    outputs: Outputs,
     precopy: Precopy,
     frozen: Option<(pause::PendingNet, StdioImage, Externals)>,
     pause: pause::Pause,
@@ -181,9 +181,7 @@ impl Driver {
         }
         // Restart the timer, so that the inspection doesn't count against the target.
         let hello_sent = hello_sent.and_then(|()| peer.arm(Timer::Hello));
-        let added = job.stdio.added_names();
-        let names = std::iter::once(None).chain(added.iter().map(|name| Some(name.as_str())));
-        let outputs = names.map(|name| Reader::new(&job.shared.paths.output_of(name), 0)).collect();
+        let outputs = Outputs::new(&job.stdio);
         Ok(Driver {
             job,
             target,
@@ -201,7 +199,6 @@ impl Driver {
             progress,
             stats: Stats::new(),
             outputs,
-            output_bytes: 0,
             frozen: None,
             pause: pause::Pause::default(),
             wants_early_files: false,
@@ -454,26 +451,6 @@ impl Driver {
     /// Whether this shim sends the stack, because it is local and migrates with the process.
     fn sends_sockets(&self) -> bool {
         self.sockets == SocketPlacement::Along && self.job.home.is_none()
-    }
-
-    /// Sends the output that was added to the log since the last call.
-    fn send_output(&mut self) -> io::Result<()> {
-        // If the log can't be read, old output is lost, but the job still moves.
-        let next = |output: &mut Reader| match output.next_frame() {
-            Ok(frame) => frame,
-            Err(error) => {
-                tracing::error!(%error, "a part of the job's output is lost in the migration");
-                None
-            }
-        };
-        for (number, output) in (0..=u8::MAX).zip(&mut self.outputs) {
-            while let Some(frame) = next(output) {
-                let data = frame.encode_for(number);
-                self.output_bytes += data.len() as u64;
-                self.peer.send(&Message::Section { kind: SectionKind::Output, data: &data })?;
-            }
-        }
-        Ok(())
     }
 
     /// Resumes the job on the source after an abort.

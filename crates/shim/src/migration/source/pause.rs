@@ -207,6 +207,9 @@ impl Driver {
         self.pause.timeline.enter(DowntimeCause::Processes);
         let frozen = self.job.stdio.freeze(&self.job.sandbox).and_then(|mut image| {
             image.containers = self.job.shared.containers.freeze(&self.job.sandbox)?;
+            if self.target.name == api::IN_FILE {
+                image.forget_readers();
+            }
             Ok(image)
         });
         let stdio = match frozen {
@@ -252,7 +255,7 @@ impl Driver {
         };
         self.pause.timeline.enter(DowntimeCause::Processes);
         // All output must arrive before the image of the standard streams, from which the target continues the log.
-        if let Err(error) = self.send_output() {
+        if let Err(error) = self.outputs.send(&mut self.peer) {
             return Done::Broken(error);
         }
         // The sockets' image goes first, so that the target can thaw it while the processes are dumped. A second
@@ -303,7 +306,7 @@ impl Driver {
         if let Err(error) = sent.and_then(|()| self.peer.flush()) {
             return Done::Broken(error);
         }
-        sections.extend([(SectionKind::Tree, image.len() as u64), (SectionKind::Output, self.output_bytes)]);
+        sections.extend([(SectionKind::Tree, image.len() as u64), (SectionKind::Output, self.outputs.sent_bytes)]);
         if self.files.are_copied() || late.is_some() {
             self.pause.timeline.enter(DowntimeCause::Files);
             self.stats.enter("files", self.peer.sent_bytes());

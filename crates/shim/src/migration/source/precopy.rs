@@ -99,7 +99,7 @@ impl Driver {
             self.precopy.fork_advice_calls = self.job.plane.observations().fork_advice_calls;
             self.stats.enter("precopy", self.peer.sent_bytes());
             self.peer.limit_rate(self.limits.bandwidth).map_err(Done::Broken)?;
-            self.open_lanes().and_then(|()| self.send_output()).map_err(Done::Broken)?;
+            self.open_lanes().and_then(|()| self.outputs.send(&mut self.peer)).map_err(Done::Broken)?;
             if verifies_idle_state() {
                 tree.verify_idle_state();
                 self.job.plane.verify_idle_state();
