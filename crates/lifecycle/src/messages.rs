@@ -41,6 +41,8 @@ pub struct End<X> {
     pub ran_ms: u64,
     /// Whether the machine's shutdown ended it.
     pub is_shutdown: bool,
+    /// Whether its shim delivers the job's last data until [`Event::Settled`], which may take minutes.
+    pub is_delivering: bool,
 }
 
 /// Pairs a request with its reply.
@@ -102,6 +104,8 @@ pub enum Refusal<E> {
     NotRunning,
     /// The job waits to be restarted.
     Restarting,
+    /// The job has exited, and [delivers](crate::Machine::is_delivering) its last data.
+    Delivering,
     /// The job is being stopped, or was stopped before it could start.
     Stopping,
     /// The job is migrating.

@@ -27,7 +27,7 @@ impl Job {
         let mut status = None;
         let mut kill_at: Option<Instant> = None;
         let mut upgrade: Option<Upgrade> = None;
-        let mut is_shutting_down = false;
+        let (mut is_shutting_down, mut is_asked_to_exit) = (false, false);
         let is_container = super::mounts::read(&self.shared).is_ok_and(|file| file.storage.has_images());
         self.report_containers();
         loop {
@@ -59,18 +59,18 @@ impl Job {
                     }
                     // One of its containers may be about to restart.
                     Event::JobEmpty if is_container && upgrade.is_none() => {}
-                    Event::JobEmpty => return self.end(status).map(|()| Left::Gone(None)),
+                    Event::JobEmpty => return self.end(status, is_asked_to_exit, queue).map(|()| Left::Gone(None)),
                     // The job's init was killed.
                     Event::Gone => {
                         let status = status.unwrap_or(ExitStatus::Signal(nix::libc::SIGKILL));
-                        return self.end(Some(status)).map(|()| Left::Gone(None));
+                        return self.end(Some(status), is_asked_to_exit, queue).map(|()| Left::Gone(None));
                     }
                 }
             }
             loop {
                 // Before each command, and after the last.
                 if is_container && upgrade.is_none() && self.supervise(&mut status) {
-                    return self.end(status).map(|()| Left::Gone(None));
+                    return self.end(status, is_asked_to_exit, queue).map(|()| Left::Gone(None));
                 }
                 let Some(command) = queue.take() else { break };
                 match command {
@@ -133,13 +133,14 @@ impl Job {
                     }
                     Command::Shutdown => {
                         tracing::info!("shutting down on request; terminating the job");
-                        is_shutting_down = true;
+                        (is_shutting_down, is_asked_to_exit) = (true, true);
                         let lifecycle = self.definition().map(|definition| definition.lifecycle).unwrap_or_default();
                         kill_at = Some(Instant::now() + lifecycle.stop_timeout().min(SHUTDOWN_TIMEOUT_MAX));
                         // If the job has already exited, its exit event follows.
                         let _ = self.signal(upgrade.as_mut(), lifecycle.stop_signal);
                     }
                     Command::Signal { signal, reply } => {
+                        is_asked_to_exit |= self.asks_to_exit(&lifecycle::containers::Member::First, signal);
                         let sent = self.signal(upgrade.as_mut(), signal);
                         if signal == nix::libc::SIGKILL && sent.is_ok() {
                             // The status of a version that was stopped isn't the job's.
@@ -155,7 +156,7 @@ impl Job {
                 }
             }
             if kill_at.is_some_and(|at| at <= Instant::now()) {
-                return self.end(status).map(|()| Left::Gone(None));
+                return self.end(status, is_asked_to_exit, queue).map(|()| Left::Gone(None));
             }
             self.repeat_announcement();
             let timeout = self.sandbox.expire_timeouts();

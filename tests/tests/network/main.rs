@@ -13,6 +13,7 @@ mod net_threads;
 mod network_inspection;
 mod services;
 mod socket_types;
+mod stream_ends;
 mod subnets;
 mod tcp_engines;
 mod tcp_states;

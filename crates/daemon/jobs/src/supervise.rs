@@ -3,6 +3,7 @@
 //! One task per run holds a watch connection to the shim. When it closes, the shim's last event and `exit.json` show
 //! what happened to the run. The driver decides what follows.
 
+use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use daemon_node::task::{self, Backoff};
 use daemon_storage::binds::write_back;
 use daemon_storage::{crashes, failed_disks, mounts, superseded};
 use lifecycle::{Cause, Durability, End, Event, Intent};
+use nix::libc::SIGKILL;
 use tokio::time::timeout;
 
 use crate::context::JobContext;
@@ -80,6 +82,7 @@ impl Watcher {
         let last = tokio::select! {
             last = self.watch() => last,
             never = lease.keep(matches!(origin, Origin::Found { .. })) => match never {},
+            never = self.limit_delivery() => match never {},
             never = view::follow_reports(job, &node.events, matches!(origin, Origin::Launched(..))) => match never {},
         };
         let has_moved = matches!(last, Some(ShimEvent::Moved { .. }));
@@ -130,6 +133,15 @@ impl Watcher {
                 retention::apply(&node.jobs).await;
             }
         }
+    }
+
+    /// Tells a shim that delivers the job's last data when that must end.
+    async fn limit_delivery(&self) -> Infallible {
+        if self.job.handle.wait(Duration::MAX, |status| status.awaits_shim).await {
+            // The shim takes the request, and responds that the job doesn't run.
+            let _ = self.job.shim().kill(SIGKILL).await;
+        }
+        std::future::pending().await
     }
 
     /// Stores the version that had clients when the run ended in the middle of an upgrade.
@@ -297,6 +309,7 @@ impl Watcher {
             age_ms: unix_ms().saturating_sub(ended.finished_ms),
             ran_ms: ended.finished_ms.saturating_sub(self.job.spec().created_ms),
             is_shutdown: files::shutdown_marker(&self.job.paths).exists(),
+            is_delivering: ended.is_delivering,
         }
     }
 

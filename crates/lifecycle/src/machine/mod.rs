@@ -258,6 +258,17 @@ impl<D: Definition> Machine<D> {
         self.is_closed() || self.is_idle() && (self.state.is_retired || is_unclaimed && !self.needs_claim())
     }
 
+    /// Whether the job has exited, but keeps its claim while its shim delivers its last data. A stop or a start ends that.
+    pub fn is_delivering(&self) -> bool {
+        let is_left_alone = self.intent() <= Intent::Exit && self.delay_ms().is_none() && !self.is_disowned;
+        self.has_delivering_shim() && is_left_alone
+    }
+
+    /// Whether the last run's shim must cut its delivery short, because the job's addresses are released or needed.
+    pub fn awaits_shim(&self) -> bool {
+        self.has_delivering_shim() && (!self.is_delivering() || self.has_queued_relocation())
+    }
+
     /// The [`Stored::restore`] of the last store that has learned all that this node knows of the job.
     pub fn registered_in(&self) -> u64 {
         let has_told = |stored: &Stored| match self.standing(stored) {
@@ -289,6 +300,10 @@ impl<D: Definition> Machine<D> {
 
     fn is_idle(&self) -> bool {
         matches!(self.run, Run::Never | Run::Ended { .. })
+    }
+
+    fn has_delivering_shim(&self) -> bool {
+        matches!(&self.run, Run::Ended { end, is_settled: false, .. } if end.is_delivering)
     }
 
     fn is_running(&self) -> bool {
@@ -328,6 +343,11 @@ impl<D: Definition> Machine<D> {
         if self.is_idle() { self.delay_ms().is_some() } else { !self.is_disowned }
     }
 
+    /// Whether a claim that the job has must not be released.
+    fn keeps_claim(&self, stored: &Stored) -> bool {
+        self.needs_claim() || self.is_delivering() && self.has_claim(stored)
+    }
+
     /// The job's records, unless they must be read again.
     fn current(&self) -> Option<Stored> {
         self.stored.filter(|_| !self.link.is_outdated)
@@ -360,7 +380,8 @@ impl<D: Definition> Machine<D> {
     /// Whether the store agrees with this node.
     fn is_recorded(&self) -> bool {
         self.current().is_some_and(|stored| {
-            let is_claim_right = if self.needs_claim() { self.has_claim(&stored) } else { stored.claim.is_none() };
+            let is_claim_right =
+                if self.keeps_claim(&stored) { self.has_claim(&stored) } else { stored.claim.is_none() };
             is_claim_right && self.is_published(&stored) && (self.state.transit.is_none() || self.is_running())
         })
     }

@@ -57,7 +57,7 @@ impl<D: Definition> Machine<D> {
             }
         } else if self.is_idle() && !self.needs_claim() {
             let is_expired = self.remove_at_ms().is_some_and(|at_ms| at_ms <= self.now_ms);
-            let is_free = self.state.transit.is_none() && self.operation.is_none();
+            let is_free = self.state.transit.is_none() && self.operation.is_none() && !self.is_delivering();
             self.hold_down(if is_expired && is_free || self.is_new() { Intent::Remove } else { Intent::Exit });
             // The first request has failed before it changed anything.
             if matches!(self.run, Run::Never) && !self.is_new() && self.queue.is_empty() {
@@ -229,7 +229,7 @@ impl<D: Definition> Machine<D> {
         // A restart that the node's loss has interrupted gets its claim back, so that it outlasts a failed attempt.
         let is_starting = self.is_idle() && self.state.is_due && !(is_lost && self.start.fallback.is_none());
         let has_claim = self.has_claim(stored);
-        if stored.claim.is_some() && (!self.needs_claim() || is_starting && !has_claim) {
+        if stored.claim.is_some() && (!self.keeps_claim(stored) || is_starting && !has_claim) {
             return Some(Effect::Write(Write::Release, version));
         }
         if self.is_idle() && self.state.transit.is_some() {

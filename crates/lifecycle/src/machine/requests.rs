@@ -6,7 +6,7 @@ use crate::messages::{Definition, Durability, Operation, Refusal, Request, Ticke
 use crate::standing::Standing;
 use crate::state::{Intent, Termination, Transit};
 
-/// How long a request may wait in the queue. A shim delivers a job's last data for up to 20 seconds.
+/// How long a request may wait in the queue. A shim that is awaited delivers a job's last data for up to 20 seconds.
 const QUEUE_TIMEOUT_MS: u64 = 30_000;
 /// How long an admitted request outlasts failures of the store, which may be electing a leader.
 const STORE_TIMEOUT_MS: u64 = 5000;
@@ -65,6 +65,10 @@ impl<D: Definition> Machine<D> {
     /// The next reply.
     pub fn poll_reply(&mut self) -> Option<(Ticket, Reply<D>)> {
         self.replies.pop_front()
+    }
+
+    pub(super) fn has_queued_relocation(&self) -> bool {
+        self.queue.iter().any(|queued| matches!(queued.request, Request::Begin(Operation::Relocation)))
     }
 
     /// Admits or refuses the first request that need not wait. Returns whether there was one.
@@ -130,6 +134,7 @@ impl<D: Definition> Machine<D> {
             Request::Remove | Request::Begin(Operation::Relocation) if self.needs_claim() => {
                 Refuse(Refusal::Restarting)
             }
+            Request::Remove if self.is_delivering() => Refuse(Refusal::Delivering),
             // The update may be copying the job's files.
             Request::Start(_) | Request::Restart(_) if self.is_idle() && self.operation == Some(Operation::Update) => {
                 Wait
@@ -169,7 +174,7 @@ impl<D: Definition> Machine<D> {
                 if self.is_running() {
                     self.terminate(termination);
                 }
-                if self.is_running() || self.needs_claim() {
+                if self.is_running() || self.needs_claim() || self.is_delivering() {
                     self.hold_down(Intent::Stop);
                 }
                 Some(Goal::Stopped)

@@ -47,7 +47,7 @@ pub enum Exit {
 
 impl Exit {
     pub fn end(self) -> End<Exit> {
-        End { exit: self, age_ms: 0, ran_ms: 1000, is_shutdown: false }
+        End { exit: self, age_ms: 0, ran_ms: 1000, is_shutdown: false, is_delivering: self == Exit::Success }
     }
 }
 

@@ -4,8 +4,10 @@
 //! | --- | --- |
 //! | [`setup`] | a container's root, mounts and restrictions |
 //! | [`supervise`] | the main thread starts, stops and restarts containers, as [`lifecycle::containers`] decides |
+//! | [`linger`] | delivers the job's last data after its exit |
 //! | `notify` | sd_notify(3) messages and the descriptor store |
 
+pub(crate) mod linger;
 pub(crate) mod notify;
 pub(crate) mod setup;
 pub(crate) mod supervise;
@@ -31,6 +33,7 @@ use node_net::node_settings::{self, Firewall};
 use super::containers::table::{ContainersOffer, exit_of};
 use super::stdio::{ProgramEnds, Stdio};
 use super::{Shared, daemon, mounts};
+use crate::commands::Commands;
 use crate::job::notify::Notifications;
 
 /// Delays after the first address announcement at which it is repeated, in case a neighbour missed one.
@@ -38,14 +41,6 @@ const REPEAT_ANNOUNCEMENT: [Duration; 3] =
     [Duration::from_millis(30), Duration::from_millis(300), Duration::from_millis(2000)];
 /// If a program fails within this time after io_uring or AIO was refused, a hint is added to its stderr.
 const ASYNC_IO_HINT_WINDOW: Duration = Duration::from_secs(2);
-/// How long the stack keeps running after the job's exit to deliver unacknowledged data.
-pub(super) const LINGER: Duration = Duration::from_secs(20);
-/// How long data that passes through a gateway may delay the report that the job was killed.
-const LINGER_AFTER_SIGNAL: Duration = Duration::from_secs(2);
-/// How long it keeps running after that for unacknowledged FINs. A peer that has vanished must not delay a restart.
-const LINGER_FOR_FINS: Duration = Duration::from_millis(1500);
-/// Interval between checks whether the stack has delivered all data.
-const LINGER_STEP: Duration = Duration::from_millis(10);
 
 /// A job that runs on this node.
 #[derive(Debug)]
@@ -319,7 +314,13 @@ impl Job {
     }
 
     /// Handles the job's exit: reports its status, lets its connections drain, and removes its resources.
-    pub(super) fn end(mut self, status: Option<ExitStatus>) -> anyhow::Result<()> {
+    /// `is_requested` is whether it was asked to exit.
+    pub(super) fn end(
+        mut self,
+        status: Option<ExitStatus>,
+        is_requested: bool,
+        queue: &mut Commands,
+    ) -> anyhow::Result<()> {
         self.shared.lease.halt_if_expired();
         let out_of_memory = self.shared.group.get().is_some_and(JobCgroup::ran_out_of_memory);
         let has_hub = self.sandbox.has_hub();
@@ -354,11 +355,22 @@ impl Job {
         if has_hub {
             self.shared.containers.report(&self.shared.paths, &self.shared.file.spec.name, None);
         }
-        // The report of the exit releases the job's address and ports, and the gateways then stop serving it.
-        if self.plane.network().gateways.iter().any(|(_, counts)| counts.outgoing + counts.published > 0) {
-            linger(&self.plane, if matches!(exit, Exit::Code(_)) { LINGER } else { LINGER_AFTER_SIGNAL });
+        let exited = Instant::now();
+        let is_delivering = !is_requested
+            && self.home.is_none()
+            && lost.is_none()
+            && !linger::for_data(&self.plane, linger::REPORT_DELAY);
+        // Otherwise the report of the exit releases the job's address and ports, and the gateways then stop serving it.
+        if !is_delivering
+            && self.plane.network().gateways.iter().any(|(_, counts)| counts.outgoing + counts.published > 0)
+        {
+            linger::within(
+                &self.plane,
+                if matches!(exit, Exit::Code(_)) { linger::LIMIT } else { linger::REPORT_DELAY },
+            );
         }
-        let ended = ExitFile { out_of_memory, ..ExitFile::now(exit) };
+        let output_bytes = Some(self.stdio.written());
+        let ended = ExitFile { out_of_memory, output_bytes, is_delivering, ..ExitFile::now(exit) };
         if let Err(error) = write_exit(&self.shared, &ended) {
             // Continue: clients still get the exit status, and the job's last data must be delivered.
             tracing::error!(%error, "can't write the job's exit status; is the file system full?");
@@ -368,7 +380,13 @@ impl Job {
             status.root = None;
         });
         self.shared.publish(ShimEvent::Exited(exit));
-        linger(&self.plane, LINGER);
+        if is_delivering {
+            linger::while_progressing(&self.plane, queue);
+        }
+        linger::within(&self.plane, linger::LIMIT.saturating_sub(exited.elapsed()).max(linger::REPORT_DELAY));
+        if !self.plane.has_delivered() {
+            self.stdio.append_notice("data that the job has sent before its exit was not delivered");
+        }
         if self.home.is_none() {
             self.links.remove_routes();
         }
@@ -420,17 +438,6 @@ impl External for Externals {
 
     fn terminals(&self) -> &[Arc<checkpoint::ExternalTerminal>] {
         &self.terminals
-    }
-}
-
-/// Delivers the data that the job sent before it exited, as the kernel would, for at most `limit`.
-pub(super) fn linger(plane: &NetPlane, limit: Duration) {
-    let mut until = Instant::now() + limit;
-    while Instant::now() < until && !plane.is_quiet() {
-        if plane.has_delivered() {
-            until = until.min(Instant::now() + LINGER_FOR_FINS);
-        }
-        std::thread::sleep(LINGER_STEP);
     }
 }
 

@@ -170,7 +170,7 @@ impl Job {
         Termination { signal: lifecycle.stop_signal, timeout_ms: lifecycle.stop_timeout_ms }
     }
 
-    fn asks_to_exit(&self, member: &Member, signal: i32) -> bool {
+    pub(crate) fn asks_to_exit(&self, member: &Member, signal: i32) -> bool {
         [libc::SIGKILL, libc::SIGTERM, libc::SIGINT, self.termination(member).signal].contains(&signal)
     }
 

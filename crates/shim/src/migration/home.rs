@@ -15,7 +15,7 @@ use netplane::{HomeState, NetPlane, PeerNode, SharedHomeState};
 use node_net::links::Links;
 
 use crate::commands::{Command, Commands};
-use crate::job::{Job, LINGER, Leftovers, linger, wait_for};
+use crate::job::{Job, Leftovers, linger, wait_for};
 use crate::migration::{self, LocalHome};
 use crate::{Shared, daemon};
 
@@ -93,7 +93,7 @@ impl Home {
                     }
                 }
                 HomeState::Finished | HomeState::Lost { .. } => {
-                    linger(&self.plane, LINGER);
+                    linger::within(&self.plane, linger::LIMIT);
                     self.links.remove_routes();
                     self.end();
                     return Ok(None);

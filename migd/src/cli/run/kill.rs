@@ -81,21 +81,26 @@ async fn show_removal(client: &Client, job: String, force: bool) -> anyhow::Resu
 }
 
 async fn kill_and_remove(client: &Client, mut job: String) -> Result<(), ClientError> {
-    for _ in 0..KILL_ATTEMPTS {
+    for attempt in 0..KILL_ATTEMPTS {
         match client.call(&request::Remove::new(job.clone())).await {
             Err(ClientError::Api(error)) if error.kind == ErrorKind::Conflict => {}
             removed => return removed,
         }
-        match kill_and_wait(client, &job).await {
+        let needs_stop = match kill_and_wait(client, &job).await {
             // The job's node doesn't respond. A stop waits for the end of the job's lease.
-            Err(ClientError::Api(error)) if error.kind == ErrorKind::Unavailable => {
-                let mut options = StopOptions::default();
-                options.signal = Some(nix::libc::SIGKILL);
-                let stopped = client.call(&request::Lifecycle::new(job.clone(), LifecycleRequest::Stop(options))).await;
-                // The job may have just failed over.
-                stopped.map(drop).or_else(|error| ignore(ErrorKind::Conflict, error))?;
+            Err(ClientError::Api(error)) if error.kind == ErrorKind::Unavailable => true,
+            id => {
+                job = id?;
+                // Only a stop ends the delivery of an exited job's last data.
+                attempt > 0
             }
-            id => job = id?,
+        };
+        if needs_stop {
+            let mut options = StopOptions::default();
+            options.signal = Some(nix::libc::SIGKILL);
+            let stopped = client.call(&request::Lifecycle::new(job.clone(), LifecycleRequest::Stop(options))).await;
+            // The job may have just failed over.
+            stopped.map(drop).or_else(|error| ignore(ErrorKind::Conflict, error))?;
         }
     }
     client.call(&request::Remove::new(job)).await

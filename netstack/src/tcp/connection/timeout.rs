@@ -15,6 +15,8 @@ use crate::{Instant, SocketError, State};
 const RETRIES_MAX: u32 = 15;
 /// The retransmission limit of an orphan (`tcp_orphan_retries`).
 const ORPHAN_RETRIES_MAX: u32 = 8;
+/// Linux probes the closed window of a peer that responds to an orphan until the interval has reached its maximum.
+const ORPHAN_PROBES_MAX: u32 = 10;
 
 /// The minimum keepalive interval, which is the unit of the keepalive socket options.
 const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -208,9 +210,10 @@ impl Connection {
         //# (MUST-35).
         let closed_at = *self.probing.window_closed_at.get_or_insert(env.now);
         let user = env.options.user_timeout;
-        let silent = u32::from(self.probing.window_probes) >= RETRIES_MAX;
+        let silent =
+            u32::from(self.probing.window_probes) >= if self.orphan { ORPHAN_RETRIES_MAX } else { RETRIES_MAX };
         let expired = if self.orphan {
-            env.now.since(closed_at) >= retry_timeout(ORPHAN_RETRIES_MAX)
+            env.now.since(closed_at) >= retry_timeout(ORPHAN_PROBES_MAX)
         } else {
             !user.is_zero() && env.now.since(closed_at) >= user
         };

@@ -34,6 +34,8 @@ pub struct Status {
     pub registered_in: u64,
     pub has_exited: bool,
     pub is_released: bool,
+    pub is_delivering: bool,
+    pub awaits_shim: bool,
 }
 
 impl Status {
@@ -48,6 +50,8 @@ impl Status {
             registered_in: machine.registered_in(),
             has_exited: machine.exit().is_some(),
             is_released: machine.is_released(),
+            is_delivering: machine.is_delivering(),
+            awaits_shim: machine.awaits_shim(),
         }
     }
 }
@@ -170,6 +174,11 @@ impl JobHandle {
             }
             Refusal::Running => (Conflict, format!("job {job} is still running"), stop_first()),
             Refusal::Restarting => (Conflict, format!("job {job} waits to be restarted"), stop_first()),
+            Refusal::Delivering => (
+                Conflict,
+                format!("job {job} has exited, but node {node} is still delivering the data that it has sent"),
+                format!("repeat the command later; or, to discard that data: migd rm -f {name}"),
+            ),
             Refusal::NotRunning => (Conflict, format!("job {job} has exited"), format!("start it: migd start {name}")),
             Refusal::Stopping => (
                 Conflict,

@@ -317,7 +317,7 @@ pub async fn await_release(jobs: &Registry, id: &str) {
     let Some(handle) = jobs.handle(id) else { return };
     let status = handle.status().clone();
     let limit = match status.has_exited {
-        true if status.restart_at_ms.is_none() => RELEASE_TIMEOUT,
+        true if status.restart_at_ms.is_none() && !status.is_delivering => RELEASE_TIMEOUT,
         false if status.state.version.intent != Intent::Run => {
             let exit_by = Duration::from_millis(status.state.exit_by_ms) + RELEASE_TIMEOUT;
             exit_by.saturating_sub(Duration::from_millis(api::unix_ms()))

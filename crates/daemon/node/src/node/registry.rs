@@ -263,12 +263,15 @@ impl LocalJob {
         }
     }
 
-    /// Waits up to `limit` for the job's name and addresses to be released, unless it keeps them to be restarted.
+    /// Waits up to `limit` for the job's name and addresses to be released, unless it keeps them for a restart or
+    /// for the delivery of its last data.
     #[boxed]
     pub async fn wait_released(&self, limit: Duration) {
         let released = async {
             self.wait(limit, |phase| matches!(phase, Phase::Ended(_))).await;
-            self.handle.wait(limit, |it| it.is_released || it.restart_at_ms.is_some() || !it.has_exited).await;
+            self.handle
+                .wait(limit, |it| it.is_released || it.is_delivering || it.restart_at_ms.is_some() || !it.has_exited)
+                .await;
         };
         // The job's exit must be reported even if the store is unreachable.
         let _ = tokio::time::timeout(limit, released).await;
