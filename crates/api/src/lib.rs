@@ -93,6 +93,7 @@ pub use migration::downtime_cause::DowntimeCause;
 pub use migration::figures::{LinkQuality, MigrationSummary, PostCopySummary, Prediction, Rates};
 pub use migration::history::{HistoryQuery, Initiator, MigrationHistory, MigrationRecord, RecordedOutcome};
 pub use migration::limits::{MigrationLimits, RequestedLimits};
+pub use migration::locks::{LockExposure, LockMode, LockedFile};
 pub use migration::move_summary::{MovePhase, MoveSummary};
 pub use migration::{
     Channel, Checker, DepartureRequest, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions,

@@ -69,6 +69,7 @@ pub use checkpoint_sandbox::view::libraries::Library;
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use compat::*;
+pub use files::lock::FileLock;
 pub use layers::*;
 pub use preflight::machine::Machine;
 pub use preflight::mismatch::Mismatch;

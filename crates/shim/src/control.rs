@@ -270,7 +270,7 @@ impl Server {
             }
             DepartureRequest::Depart { target, epoch, sockets, plan, link: (key, node), limits } => {
                 let stream = self.link(&mut connection, key, node);
-                self.move_out(connection, (target, epoch, sockets), plan, *limits, stream).await
+                self.move_out(connection, (target, epoch, sockets), *plan, *limits, stream).await
             }
             DepartureRequest::Predict { link, limits } => {
                 let prediction = self.request_main(|reply| Command::Predict { link, limits, reply }).await;

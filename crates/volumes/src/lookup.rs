@@ -56,11 +56,9 @@ impl Space {
     pub(crate) fn of(file: impl AsFd) -> io::Result<Space> {
         let found = rustix::fs::fstatvfs(&file)?;
         let mark = rustix::fs::getxattr(proc_path(&file), MARK, &mut [0_u8; 0][..]);
-        // linux/magic.h: ext4, XFS, Btrfs, F2FS, ZFS, tmpfs and overlayfs.
-        const LOCAL: [i64; 7] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x2fc1_2fc1, 0x0102_1994, 0x794c_7630];
         Ok(Space {
             total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
-            is_local: LOCAL.contains(&rustix::fs::fstatfs(&file)?.f_type),
+            is_local: sys::fs::is_local(rustix::fs::fstatfs(&file)?.f_type),
             supports_marks: mark != Err(rustix::io::Errno::OPNOTSUPP),
             device: Status::of(&file)?.device,
             // ramfs and an unlimited tmpfs report no size.

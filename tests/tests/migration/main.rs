@@ -8,6 +8,7 @@ mod convergence;
 mod deadlines;
 mod downtime_limit;
 mod faults;
+mod locks;
 mod migration_control;
 mod observable_state;
 mod post_copy;

@@ -73,6 +73,7 @@ const DIFFERENT: &[(&str, &str)] = &[
 const REFUSED: &[(&str, &str)] = &[
     ("exited.proc_file_of_a_closed_descriptor", "no longer exists"),
     ("files.lease_that_is_being_broken", "is being broken"),
+    ("files.write_lease", "has a write lease"),
     ("sessions.orphan_whose_session_is_out_of_reach", "can't be recreated"),
     ("unix.locked_file_in_flight", "is in flight"),
 ];

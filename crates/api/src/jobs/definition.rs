@@ -213,6 +213,7 @@ impl JobDefinition {
             (self.storage.mounts.iter().any(crate::Mount::is_shared), "--shm-size"),
             (self.storage.ship || !self.storage.close_sockets.is_empty(), "an option of migrations"),
             (self.storage.ignore_file_identity, "--ignore-file-identity"),
+            (self.storage.allow_lock_gap, "--allow-lock-gap"),
         ];
         options.into_iter().find_map(|(is_set, option)| is_set.then_some(option))
     }

@@ -25,6 +25,9 @@ pub struct StorageRequest {
     /// See [`JobStorage::ignore_file_identity`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignore_file_identity: bool,
+    /// See [`JobStorage::allow_lock_gap`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_lock_gap: bool,
     /// See [`JobStorage::image`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageRef>,
@@ -118,6 +121,9 @@ pub struct JobStorage {
     /// Whether the job migrates although files whose identity it depends on get another.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignore_file_identity: bool,
+    /// Whether a migration may release an exclusive lock on a shared file while other processes could take it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_lock_gap: bool,
     /// Whether its restore must fail if a container's root doesn't get its reserved device number.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub needs_root_devices: bool,
@@ -191,6 +197,7 @@ impl JobStorage {
             ship,
             close_sockets,
             ignore_file_identity,
+            allow_lock_gap,
             needs_root_devices: _,
             run_directories: _,
             image,
@@ -202,6 +209,7 @@ impl JobStorage {
             close_sockets,
             allow_stale_ms: None,
             ignore_file_identity,
+            allow_lock_gap,
             image,
             added_images,
             client_directories: Vec::new(),

@@ -4,6 +4,7 @@ pub(crate) mod downtime_cause;
 pub(crate) mod figures;
 pub(crate) mod history;
 pub(crate) mod limits;
+pub(crate) mod locks;
 pub(crate) mod move_summary;
 
 use std::ffi::OsString;
@@ -36,6 +37,9 @@ pub struct MigrationOptions {
     /// See [`crate::JobStorage::ignore_file_identity`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ignore_file_identity: bool,
+    /// See [`crate::JobStorage::allow_lock_gap`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allow_lock_gap: bool,
     /// The job's TCP engine from this migration on, instead of its current one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tcp: Option<crate::TcpEngine>,
@@ -383,7 +387,7 @@ pub enum DepartureRequest {
         /// Whether the job's sockets migrate with it.
         sockets: SocketPlacement,
         /// The plan.
-        plan: FilePlan,
+        plan: Box<FilePlan>,
         /// The connection's encryption key, and the fingerprint of the peer node.
         link: (Option<LinkKey>, Option<Fingerprint>),
         /// The limits. The timeout is the time that is left.
@@ -439,6 +443,9 @@ pub struct Survey {
     pub process_warnings: Vec<String>,
     /// The obstacles that apply only if the migration switches its TCP engine.
     pub switch_obstacles: Vec<Obstacle>,
+    /// The named files on which it holds locks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub locks: Vec<crate::LockedFile>,
 }
 
 /// The daemons' plan for making a job's files available on the target.
@@ -450,6 +457,12 @@ pub struct FilePlan {
     pub covered: Vec<FilePath>,
     /// Directories and files that are being copied, and so change on the target until the last round.
     pub copied: Vec<FilePath>,
+    /// Directories and files that the target shares through a network file system.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub on_network: Vec<FilePath>,
+    /// See [`crate::JobStorage::allow_lock_gap`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub allows_lock_gap: bool,
     /// Files that the plan already accounts for.
     pub settled: Vec<HeldFile>,
     /// Mapped files that differ at the target, whose pages are to be sent.
@@ -481,6 +494,16 @@ pub enum Checker {
 }
 
 impl FilePlan {
+    /// Whether the target gets a copy of a file.
+    pub fn copies(&self, path: &Path) -> bool {
+        self.copied.iter().any(|copied| path.starts_with(&copied.0))
+    }
+
+    /// Whether the target shares a file through a network file system, whose server may be the source.
+    pub fn is_on_network(&self, path: &Path) -> bool {
+        self.on_network.iter().any(|shared| path.starts_with(&shared.0))
+    }
+
     /// Whether a path is in a covered directory.
     pub fn covers(&self, path: &Path) -> bool {
         self.covered.iter().any(|directory| path.starts_with(&directory.0))

@@ -6,6 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::io;
+use std::os::fd::RawFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -13,7 +14,7 @@ use std::path::Path;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::external::{External, ExternalKey, FdKind};
 use checkpoint_model::held_file::Usage;
-use checkpoint_model::image::descriptors::{Kind, Origin, PathImage, PathKind, TreeDescriptors};
+use checkpoint_model::image::descriptors::{Kind, LockImage, Origin, PathImage, PathKind, TreeDescriptors};
 use checkpoint_sandbox::container::hub;
 use checkpoint_sandbox::enter;
 use checkpoint_sandbox::files::hard_links::{Inode, LinkFinder, below_root};
@@ -23,7 +24,7 @@ use sys::{Pid, libc};
 use crate::in_flight;
 use crate::job::Job;
 use crate::kinds::hard_linked::{self, Route};
-use crate::kinds::{ScanContext, directories, inotify, message_queues, paths, unix};
+use crate::kinds::{ScanContext, directories, inotify, locks, message_queues, paths, unix};
 use crate::scan::{self, DELETED, Scan, ScannedFile, is_gone};
 
 /// The kinds of files to list.
@@ -41,6 +42,16 @@ pub struct Open {
     pub paths: Vec<(Vec<u8>, Usage)>,
     /// Files that are copied by content, because their remaining hard link wasn't found.
     pub by_content: HashSet<Inode>,
+    pub locks: Vec<OpenLock>,
+}
+
+/// A lock on a file that has a path.
+#[derive(Debug)]
+pub struct OpenLock {
+    pub path: Vec<u8>,
+    /// The host PID of a process that holds it, and the fd.
+    pub fd: (Pid, RawFd),
+    pub lock: LockImage,
 }
 
 /// Scans a running job. Fds that it closes during the scan are skipped.
@@ -82,10 +93,26 @@ pub fn of_running(job: &Job<'_>, names: &LinkFinder, scope: Scope) -> Result<Ope
             _ => {}
         }
     }
+    open.add_locks(&scan, &view);
     Ok(open)
 }
 
 impl Open {
+    /// Looks at each file in each fd table, because only a table's own fdinfo shows its POSIX locks.
+    fn add_locks(&mut self, scan: &Scan, view: &ScanContext<'_>) {
+        for table in &scan.tables {
+            let Some(process) = table.processes.first() else { continue };
+            for entry in &table.entries {
+                let seen = &scan.files[entry.file];
+                if matches!(seen.file_type(), libc::S_IFREG | libc::S_IFDIR) {
+                    let fd = (process.pid, entry.number);
+                    let named = |lock| Some(OpenLock { path: paths::path_of(seen, view)?, fd, lock });
+                    self.locks.extend(locks::of_fd(process.pid, entry.number).into_iter().filter_map(named));
+                }
+            }
+        }
+    }
+
     fn add(&mut self, path: Option<Vec<u8>>, usage: Usage) {
         self.paths.extend(path.map(|path| (path, usage)));
     }

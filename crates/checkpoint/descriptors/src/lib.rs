@@ -58,7 +58,7 @@ pub use dump::{dump, obstacles, required_files};
 pub use incremental::Incremental;
 pub use kinds::events::advance;
 pub use kinds::hard_linked::{names as names_for_the_move, remove_names};
-pub use kinds::locks::{HeldLock, held as held_locks};
+pub use kinds::locks::{HeldLock, held as held_locks, of_fd as locks_of_fd};
 pub use kinds::message_queues::{QueueDirectory, make as make_queues, named as named_queues};
 pub use kinds::paths::open_flags;
 pub use kinds::unix::{loggers::reconnect as reconnect_loggers, outside_peers::NodeConnections, scratch::Scratches};

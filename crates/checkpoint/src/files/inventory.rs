@@ -9,9 +9,9 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use checkpoint_descriptors::DELETED;
-use checkpoint_descriptors::held_paths::{self, Scope};
+use checkpoint_descriptors::held_paths::{self, OpenLock, Scope};
 use checkpoint_descriptors::job::{Job, Process};
+use checkpoint_descriptors::{DELETED, HeldLock};
 use checkpoint_memory::FileMapping;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::held_file::{self, HeldFile, Usage};
@@ -31,6 +31,7 @@ use checkpoint_sandbox::view::SandboxView;
 use sys::Pid;
 use sys::proc::Task;
 
+use super::lock::FileLock;
 use crate::process::dump;
 
 /// How often a running job is scanned before an unlinked file in a copied tree counts as having no remaining name.
@@ -49,6 +50,7 @@ pub(crate) struct Inventory {
     pub programs: HashSet<PathBuf>,
     /// Unlinked open files whose remaining hard link wasn't found, so that their contents are transferred.
     pub by_content: HashSet<Inode>,
+    pub locks: Vec<FileLock>,
 }
 
 /// Scans a running job. Files that it closes meanwhile may be missing.
@@ -95,6 +97,7 @@ fn scan_running(
     let open = held_paths::of_running(&Job { init: inside.init, processes: &pids }, names, scope)?;
     list.add_open(open.paths);
     inventory.by_content = open.by_content;
+    inventory.locks = open.locks.into_iter().filter_map(|lock| list.lock(lock)).collect();
     if scope == Scope::All {
         list.add_bind_mounts();
     }
@@ -140,6 +143,22 @@ pub(crate) fn of_image(
     list.add_open(held_paths::of_image(&image.descriptors, init));
     list.add_bind_mounts();
     list.finish(|path| identified.contains(path))
+}
+
+/// Describes locks of a frozen job, in their order. The entry is `None` if the job's mounts don't show the file.
+pub(crate) fn describe_locks(
+    init: Pid,
+    pids: &[Process],
+    image: &TreeImage,
+    node: &NodePaths,
+    locks: &[HeldLock],
+) -> Vec<Option<FileLock>> {
+    let mut list = List::new(init, pids, &image.layout.namespaces, node);
+    let describe = |held: &HeldLock| {
+        let pid = pids.iter().find(|candidate| candidate.process == held.process)?.pid;
+        list.lock(OpenLock { path: held.path.clone()?, fd: (pid, held.number), lock: held.lock.clone() })
+    };
+    locks.iter().map(describe).collect()
 }
 
 /// Writable shared mappings of files whose remaining name wasn't found, each with its process. Transferring their
@@ -252,6 +271,15 @@ impl<'a> List<'a> {
                 None => self.add(OsString::from_vec(path).into(), usage),
             }
         }
+    }
+
+    fn lock(&mut self, OpenLock { path, fd, lock }: OpenLock) -> Option<FileLock> {
+        let path = match held_paths::in_process(&path) {
+            Some((process, path)) => self.translate(process, path)?,
+            None => OsString::from_vec(path).into(),
+        };
+        let is_on_node = self.node.contains(&path);
+        Some(FileLock { path, is_on_node, is_exclusive: lock.write, is_lease: lock.lease, fd })
     }
 
     /// Returns the program's path, unless its content is in the image.

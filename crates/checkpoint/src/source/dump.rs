@@ -256,13 +256,6 @@ impl Source {
         };
         self.deadline.check()?;
         self.unaccepted.take(&mut descriptors, &job)?;
-        // Release file locks now: the target acquires them before the source learns of the commit.
-        self.locks = checkpoint_descriptors::held_locks(&descriptors);
-        for lock in &self.locks {
-            if let Err(error) = lock.release(&mut SourceInjector(&mut by_pid)) {
-                tracing::error!(%error, ?lock, "failed to release a file lock of the job");
-            }
-        }
         // The clocks are read last: time that is counted twice makes a timer fire late, which is allowed, but never
         // early.
         let mut image = TreeImage {
@@ -287,15 +280,15 @@ impl Source {
         };
         self.clocks = image.clocks;
         image.version = image.version_needed();
+        self.note_locks(&image)?;
         Ok(image)
     }
 
-    /// Reverts the dump's side effects: temporary links, dequeued connections, timers and file locks.
+    /// Reverts the dump's side effects: temporary links, dequeued connections and timers.
     pub(super) fn undo_dump(&mut self) {
         if let Err(error) = checkpoint_descriptors::remove_names(self.inside.init, &std::mem::take(&mut self.names)) {
             tracing::warn!(%error, "failed to remove a temporary hard link");
         }
-        let locks = std::mem::take(&mut self.locks);
         let mut by_pid = self.frozen.iter_mut().map(|held| (held.frozen.process, held)).collect();
         std::mem::take(&mut self.unaccepted).put_back(&mut SourceInjector(&mut by_pid));
         for (process, timers) in std::mem::take(&mut self.timers) {
@@ -303,11 +296,6 @@ impl Source {
             posix_timers::arm(&mut batch, &timers, self.clocks, self.inside.clocks());
             if let Err(error) = SourceInjector(&mut by_pid).run(process, &batch) {
                 tracing::error!(process, %error, "failed to rearm the job's timers");
-            }
-        }
-        for lock in locks {
-            if let Err(error) = lock.take(&mut SourceInjector(&mut by_pid)) {
-                tracing::error!(%error, ?lock, "the job has lost a file lock: another process acquired it during the aborted migration");
             }
         }
     }

@@ -94,17 +94,17 @@ impl Source {
     /// # Errors
     /// The job's mounts can't be read.
     pub fn dumped_files(&self, image: &TreeImage) -> Result<Vec<HeldFile>> {
-        let read;
-        let node = match &self.files.node {
-            Some(node) => node,
-            None => {
-                read = self.node_paths()?;
-                &read
-            }
-        };
         let frozen = self.frozen.iter().map(|held| &held.frozen);
         let pids: Vec<_> = frozen.map(|own| Process { process: own.process, pid: own.pid }).collect();
-        Ok(inventory::of_image(self.inside.init, &pids, image, node, &self.files.identified))
+        self.with_node_paths(|node| inventory::of_image(self.inside.init, &pids, image, node, &self.files.identified))
+    }
+
+    /// Calls `look` with the job's mounts, which the offer has usually cached.
+    pub(super) fn with_node_paths<T>(&self, look: impl FnOnce(&NodePaths) -> T) -> Result<T> {
+        match &self.files.node {
+            Some(node) => Ok(look(node)),
+            None => self.node_paths().map(|node| look(&node)),
+        }
     }
 
     /// Marks the paths that the caller handles as *settled*, so that the target doesn't check them. Call it before
@@ -161,6 +161,7 @@ impl Source {
     pub(super) fn offer_files(&mut self, offer: &mut Offer, processes: &[TrackedProcess]) -> Result<Inventory> {
         let mut inventory = inventory::of_running(&self.inside, processes, &self.files.names, Scope::RegularFiles)?;
         self.files.node = Some(self.node_paths()?);
+        self.locks.offered = std::mem::take(&mut inventory.locks);
         let files = &mut self.files;
         let is_unlinkable = |file: &&HeldFile| file.usage == Usage::HardLink && files.is_copied(&file.path);
         if let Some(HeldFile { path, .. }) = inventory.files.iter().find(is_unlinkable) {

@@ -2,7 +2,7 @@
 //!
 //! `dump` builds the image, `files` describes the job's files, `frozen` injects syscalls into the frozen processes, and
 //! `userfaultfd` and `brief_stops` serve dirty page tracking. `idle` sends state ahead, and `postcopy` leaves pages
-//! behind. `census` measures the job for a prediction.
+//! behind. `census` measures the job for a prediction, and `locks` releases its file locks for the target.
 
 mod brief_stops;
 mod census;
@@ -10,6 +10,7 @@ mod dump;
 mod files;
 mod frozen;
 mod idle;
+mod locks;
 mod postcopy;
 mod userfaultfd;
 
@@ -24,7 +25,7 @@ use std::time::{Duration, Instant};
 use checkpoint_descriptors::job::{Job, Process};
 use checkpoint_descriptors::pending_accept::PendingAcceptCheck;
 use checkpoint_descriptors::unaccepted::Taken;
-use checkpoint_descriptors::{EpollInfo, HeldLock, Incremental, NodeConnections, Preview, QueueDirectory};
+use checkpoint_descriptors::{EpollInfo, Incremental, NodeConnections, Preview, QueueDirectory};
 use checkpoint_memory::sink::{MemoryChunk, MemorySink, RoundStats};
 use checkpoint_memory::{Tracker, UnreadBatch};
 use checkpoint_model::clocks::Clocks;
@@ -107,8 +108,7 @@ pub struct Source {
     stops: Rc<BriefStops>,
     /// By PID, the pages that the target has freed for post-copy.
     given_up: HashMap<u32, SpanSet>,
-    /// File locks that the frozen job has released for the target.
-    locks: Vec<HeldLock>,
+    locks: locks::Locks,
     /// Pending connections that were removed from the job's accept queues.
     unaccepted: Taken,
     connections: NodeConnections,
@@ -152,6 +152,9 @@ impl Drop for Source {
     fn drop(&mut self) {
         self.throttle.stop();
         self.undo_dump();
+        if let Err(error) = self.retake_locks() {
+            tracing::error!(%error, "the job was killed, because it has lost a file lock");
+        }
     }
 }
 
@@ -178,7 +181,7 @@ impl Source {
             throttle,
             stops,
             given_up: HashMap::new(),
-            locks: Vec::new(),
+            locks: locks::Locks::default(),
             unaccepted: Taken::default(),
             connections: NodeConnections::default(),
             epolls: Vec::new(),
@@ -477,9 +480,10 @@ impl Source {
         Ok(())
     }
 
-    /// Resumes the job on the source, with the dump's side effects reverted.
+    /// Resumes the job on the source, with the dump's side effects reverted. See also [`Source::release_locks`].
     pub fn resume(mut self) -> Result<()> {
         self.undo_dump();
+        self.retake_locks()?;
         for mut held in std::mem::take(&mut self.frozen) {
             let process = held.frozen.process;
             if let Some(region) = held.region.take() {
@@ -496,7 +500,7 @@ impl Source {
 
     /// Kills the source's copy of the job after the migration was committed.
     pub fn discard(mut self) {
-        self.locks.clear();
+        self.locks = locks::Locks::default();
         self.unaccepted = Taken::default();
         self.timers.clear();
         self.names.clear();

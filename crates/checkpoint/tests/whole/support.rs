@@ -245,6 +245,7 @@ impl Job {
         source.freeze()?;
         let memory = source.dump_memory(&mut Wire(&mut target))?;
         let image = source.dump_rest(&self.streams, memory)?;
+        source.release_locks(|_| true)?;
         let streams = &self.streams;
         target.restore(image, &mut |key| streams.open(key))?;
         target.complete_privately()?;
@@ -303,6 +304,7 @@ impl Job {
         hook(Moment::Frozen, &self.sandbox)?;
         let memory = source.dump_memory(&mut Wire(&mut target))?;
         let image = source.dump_rest(&self.streams, memory)?;
+        source.release_locks(|_| true)?;
         let dump = start.elapsed() - freeze;
         let streams = &self.streams;
         target.restore(image, &mut |key| streams.open(key))?;

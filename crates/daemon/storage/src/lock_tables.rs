@@ -15,7 +15,7 @@ use crate::job_root::JobRoot;
 /// How much of a table is read. One record of a file that the job holds suffices.
 const BYTES_MAX: u64 = 4 << 20;
 
-/// The tables of one job. They are remembered, because its locks are released in the pause.
+/// The tables of one job. They are remembered, because it may hold none of their locks in the pause.
 #[derive(Debug, Default)]
 pub struct LockTables(BTreeSet<PathBuf>);
 

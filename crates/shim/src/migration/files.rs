@@ -16,7 +16,7 @@ use checkpoint::{Source, TreeImage};
 use handoff::message::{Message, SectionKind};
 
 use super::connection::Peer;
-use super::{error_chain, pack};
+use super::{error_chain, locks, pack};
 use crate::job::Job;
 use crate::{daemon, obstacles};
 
@@ -51,6 +51,7 @@ pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
             survey.socket_memory_bytes = job.plane.socket_memory();
             survey.memory_bytes = offer.memory_bytes + survey.socket_memory_bytes;
             survey.offer = pack(&offer)?;
+            survey.locks = locks::survey(&job.shared.file, tree.offered_locks());
         }
         Err(error) => survey.obstacles.extend(obstacles::of_error(&error, || error_chain(&error))),
     }

@@ -3,7 +3,8 @@
 //! * [`source`] and [`target`] perform the state machines' actions; [`mod@file`] replaces either side with a checkpoint
 //!   file.
 //! * [`connection`] frames the messages, [`features`] negotiates extensions, and [`liveness`] detects a dead target.
-//! * On the source, [`files`] coordinates file copying, and [`queued_packets`] passes on the pause's packets.
+//! * On the source, [`files`] coordinates file copying, [`locks`] hands over file locks, and [`queued_packets`] passes
+//!   on the pause's packets.
 //! * On the target, [`sections`] assembles the image, and [`network`] rebuilds the job's network, with a
 //!   [`heartbeat`] for the source.
 //! * [`postcopy`] transfers the pages that are still missing after the commit.
@@ -18,6 +19,7 @@ pub mod files;
 mod heartbeat;
 pub(crate) mod home;
 pub mod liveness;
+mod locks;
 mod network;
 mod postcopy;
 mod queued_packets;

@@ -167,6 +167,7 @@ impl Line {
         self.duration("allow-stale", job.storage.allow_stale_ms);
         self.flag("ship", job.storage.ship);
         self.flag("ignore-file-identity", job.storage.ignore_file_identity);
+        self.flag("allow-lock-gap", job.storage.allow_lock_gap);
         self.option("close-socket", &job.storage.close_sockets);
         self.option("image", job.storage.image.as_ref().map(|image| image.name.as_ref().unwrap_or(&image.id)));
     }

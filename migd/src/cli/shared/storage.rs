@@ -79,6 +79,10 @@ pub struct MigrationArgs {
     /// This can corrupt SQLite databases. Only with `migd run` does it apply to later migrations
     #[arg(long, help_heading = HEADING)]
     ignore_file_identity: bool,
+    /// Allow migrations to release the job's exclusive locks on shared storage for a moment, even if another program
+    /// could take them. The job is killed if that happens
+    #[arg(long, help_heading = HEADING)]
+    allow_lock_gap: bool,
 }
 
 impl StorageArgs {
@@ -99,6 +103,7 @@ impl StorageArgs {
         }
         (request.ship, request.close_sockets) = (self.migration.ship, self.migration.close_socket);
         request.ignore_file_identity = self.migration.ignore_file_identity;
+        request.allow_lock_gap = self.migration.allow_lock_gap;
         request.allow_stale_ms = self.stale.allowed_ms();
         request
     }
@@ -120,6 +125,7 @@ impl MigrationArgs {
         let mut options = MigrationOptions::default();
         (options.ship, options.close_sockets) = (self.ship, self.close_socket.clone());
         options.ignore_file_identity = self.ignore_file_identity;
+        options.allow_lock_gap = self.allow_lock_gap;
         options.volumes =
             volumes.iter().map(|path| absolute(path)).collect::<Result<_, _>>().map_err(anyhow::Error::msg)?;
         Ok(options)

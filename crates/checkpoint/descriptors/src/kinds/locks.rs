@@ -6,14 +6,19 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::RawFd;
+use std::time::{Duration, Instant};
 
+use checkpoint_model::error::{Error, Result};
 use checkpoint_model::image::descriptors::{Kind, LockImage, ProcessLock, TreeDescriptors};
 use checkpoint_model::obstacles::cause::Cause;
 use sys::inject::SyscallBatch;
-use sys::{fd, libc};
+use sys::{Pid, fd, libc};
 
 use crate::job::SyscallInjector;
 use crate::scan::{FdInfo, ScannedFile};
+
+/// Delay between attempts to take a lock.
+const RETRY_DELAY: Duration = Duration::from_micros(200);
 
 /// The locks of one open file.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -54,6 +59,12 @@ pub(crate) fn locks(info: &FdInfo) -> Locks {
     locks
 }
 
+/// The locks that a process holds through one of its fds; none if it has closed that.
+pub fn of_fd(pid: Pid, number: RawFd) -> Vec<LockImage> {
+    let Locks { own, process } = FdInfo::read(pid, number).map(|info| locks(&info)).unwrap_or_default();
+    [own, process].concat()
+}
+
 /// Why the locks of an open file can't be migrated at the moment.
 pub(crate) fn obstacle(seen: &ScannedFile) -> io::Result<Option<Cause>> {
     if !matches!(seen.file_type(), libc::S_IFREG | libc::S_IFDIR) {
@@ -72,16 +83,24 @@ pub(crate) fn obstacle(seen: &ScannedFile) -> io::Result<Option<Cause>> {
 /// A lock, with the process and fd through which it can be released and taken.
 #[derive(Clone, Debug)]
 pub struct HeldLock {
-    process: u32,
-    number: RawFd,
+    /// The job PID of the process.
+    pub process: u32,
+    /// Its fd.
+    pub number: RawFd,
+    /// The file's path in the image. A file without one is transferred by content.
+    pub path: Option<Vec<u8>>,
     /// Whether the lock belongs to the fd table rather than the open file.
     is_process: bool,
-    lock: LockImage,
+    pub lock: LockImage,
 }
 
 /// Lists the locks in an image. Each is assigned to its original owner if that still has the file open, because other
 /// processes can see the owner's PID.
 pub fn held(image: &TreeDescriptors) -> Vec<HeldLock> {
+    let path_of = |file: u32| match &image.files.get(file as usize)?.kind {
+        Kind::Path(image) => Some(image.path.to_vec()),
+        _ => None,
+    };
     let mut by_lock: BTreeMap<(u32, usize), HeldLock> = BTreeMap::new();
     for table in &image.tables {
         let Some(&first) = table.processes.first() else { continue };
@@ -90,7 +109,13 @@ pub fn held(image: &TreeDescriptors) -> Vec<HeldLock> {
             for (index, lock) in own.iter().enumerate() {
                 let is_owners = table.processes.contains(&lock.owner);
                 let process = if is_owners { lock.owner } else { first };
-                let held = || HeldLock { process, number: slot.number, is_process: false, lock: lock.clone() };
+                let held = || HeldLock {
+                    process,
+                    number: slot.number,
+                    path: path_of(slot.file),
+                    is_process: false,
+                    lock: lock.clone(),
+                };
                 let known = by_lock.entry((slot.file, index)).or_insert_with(held);
                 if is_owners && known.process != lock.owner {
                     *known = held();
@@ -100,8 +125,11 @@ pub fn held(image: &TreeDescriptors) -> Vec<HeldLock> {
     }
     let mut held: Vec<HeldLock> = by_lock.into_values().collect();
     for ProcessLock { table, number, lock } in &image.process_locks {
-        if let Some(&process) = image.tables.get(*table as usize).and_then(|table| table.processes.first()) {
-            held.push(HeldLock { process, number: *number, is_process: true, lock: lock.clone() });
+        if let Some(table) = image.tables.get(*table as usize)
+            && let Some(&process) = table.processes.first()
+        {
+            let path = table.slots.iter().find(|slot| slot.number == *number).and_then(|slot| path_of(slot.file));
+            held.push(HeldLock { process, number: *number, path, is_process: true, lock: lock.clone() });
         }
     }
     held
@@ -135,8 +163,21 @@ impl HeldLock {
         self.set(injector, whole.then_some(libc::LOCK_UN), &fd::unlock_record_bytes(start, length))
     }
 
-    /// Takes the lock without blocking.
-    pub fn take(&self, injector: &mut dyn SyscallInjector) -> io::Result<()> {
+    /// Takes the lock. While it is contended, this retries until `deadline`: its last holder may be about to release it.
+    pub fn take(&self, injector: &mut dyn SyscallInjector, deadline: Instant) -> Result<()> {
+        loop {
+            let Err(error) = self.try_take(injector) else { return Ok(()) };
+            let is_contended = matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EACCES));
+            if !is_contended || Instant::now() >= deadline {
+                let path = String::from_utf8_lossy(self.path.as_deref().unwrap_or_default());
+                let error = if is_contended { io::Error::other("another process holds it") } else { error };
+                return Err(Error::process(self.process, format!("taking its lock on {path:?}"), error));
+            }
+            std::thread::sleep(RETRY_DELAY);
+        }
+    }
+
+    fn try_take(&self, injector: &mut dyn SyscallInjector) -> io::Result<()> {
         let LockImage { whole, write, start, length, lease, .. } = self.lock;
         if lease {
             return self.set_lease(injector, if write { libc::F_WRLCK } else { libc::F_RDLCK });

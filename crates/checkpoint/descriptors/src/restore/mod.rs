@@ -44,7 +44,7 @@ pub(crate) type Externals<'a> = dyn FnMut(ExternalKey) -> io::Result<OwnedFd> + 
 pub(crate) type Objects<'a> = dyn FnMut((u32, u32), u64) -> Option<OwnedFd> + 'a;
 
 /// Maximum wait for contended locks. A network file system may take time to notice that the source has released them.
-const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Restores a job's fds. Call [`place`](Restorer::place) before the commit, and [`finish`](Restorer::finish) after it.
 /// Dropping the restorer before that removes everything it created.
@@ -241,10 +241,8 @@ impl Restorer {
     /// Takes the resources that only one node can hold (locks and Unix socket paths), and adds the inotify watches.
     /// Call it after the commit and before the job runs.
     ///
-    /// A lock that another process has taken in the meantime is only logged, because the committed job has to run.
-    ///
     /// # Errors
-    /// Another program occupies the path of a Unix socket. No path has been changed in that case.
+    /// Another program holds one of the locks, or occupies the path of a Unix socket. No path has been changed in that case.
     pub fn finish(&mut self, injector: &mut dyn SyscallInjector) -> Result<()> {
         self.scratches = self.finish_revocably(injector)?;
         self.scratches.keep();
@@ -277,11 +275,7 @@ impl Restorer {
         }
         self.queues.clear();
         let deadline = Instant::now() + LOCK_TIMEOUT;
-        for lock in locks::held(&self.image) {
-            if let Err(error) = retry_lock(deadline, || lock.take(injector)) {
-                tracing::error!(%error, ?lock, "can't restore a file lock");
-            }
-        }
+        locks::held(&self.image).iter().try_for_each(|lock| lock.take(injector, deadline))?;
         Ok(scratches)
     }
 
@@ -362,22 +356,6 @@ fn watched_files(image: &TreeDescriptors) -> Vec<u32> {
 /// Whether [`Restorer::finish`] still needs a file of this kind.
 fn is_unfinished(kind: &Kind) -> bool {
     matches!(kind, Kind::Inotify { .. })
-}
-
-/// Retries while a lock is contended: the source's release may take time to propagate.
-fn retry_lock(deadline: Instant, mut attempt: impl FnMut() -> io::Result<()>) -> io::Result<()> {
-    loop {
-        match attempt() {
-            Err(error) if is_contended(&error) && Instant::now() < deadline => {
-                std::thread::sleep(Duration::from_micros(200));
-            }
-            result => return result,
-        }
-    }
-}
-
-fn is_contended(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::EACCES))
 }
 
 /// Checks that all indexes are in range, and that every fd table has a stub.

@@ -157,6 +157,7 @@ pub(crate) async fn check(
         Err(error) => (job.storage(), Some(Obstacle::new("invalid_volume", error.message).remedy(error.hint))),
     };
     storage.ship |= options.ship;
+    storage.allow_lock_gap |= options.allow_lock_gap;
     storage.close_sockets.extend(options.close_sockets.iter().cloned());
     storage.close_sockets.sort();
     storage.close_sockets.dedup();
@@ -293,9 +294,8 @@ pub(crate) async fn check(
                 Err(obstacle) => return Ok(Err(obstacle)),
             };
         let files = survey.files;
-        let planned = departure.with(|planner| {
-            (planner.plan(files), planner.disk_bytes(), planner.notes.clone(), planner.file_plan().copied)
-        });
+        let planned = departure
+            .with(|planner| (planner.plan(files), planner.disk_bytes(), planner.notes.clone(), planner.file_plan()));
         let planned = planned.await?;
         Ok::<_, ApiError>(Ok(Some((departure, planned))))
     };
@@ -318,13 +318,17 @@ pub(crate) async fn check(
         checked.report.obstacles.push(obstacle);
         None
     });
-    if let Some((departure, (mut obstacles, disk_bytes, notes, copied))) = plan {
+    if let Some((departure, (mut obstacles, disk_bytes, notes, plan))) = plan {
         if is_half_read(&obstacles) {
             obstacles = resurvey(job, &departure, &checked.storage, &target.name).await?;
         }
-        let is_copied =
-            |program: &str| copied.iter().any(|copied| std::path::Path::new(program).starts_with(&**copied));
+        let is_copied = |program: &str| plan.copies(std::path::Path::new(program));
         mismatches.retain(|mismatch| !matches!(mismatch, Mismatch::MissingProgram { path, .. } if is_copied(path)));
+        // The plan of a refused migration may lack the copies.
+        if obstacles.is_empty() {
+            let Participants { job, source, target } = &participants;
+            obstacles.extend(survey.locks.iter().filter_map(|lock| lock.obstacle(&plan, job, source, target)));
+        }
         checked.report.obstacles.extend(obstacles);
         checked.report.notes.extend(notes);
         (checked.report.disk_bytes, checked.departure) = (disk_bytes, Some(departure));
@@ -440,7 +444,7 @@ pub(crate) fn covering(storage: &JobStorage) -> FilePlan {
     let mut plan = FilePlan::default();
     let on_disk = storage.mounts.iter().filter(|mount| mount.source != api::Source::Tmpfs);
     plan.covered = on_disk.map(|mount| PathBuf::from(&mount.target).into()).collect();
-    plan.close_sockets = storage.close_sockets.clone();
+    (plan.close_sockets, plan.allows_lock_gap) = (storage.close_sockets.clone(), storage.allow_lock_gap);
     plan
 }
 

@@ -473,7 +473,7 @@ impl Migration<'_> {
                     target,
                     epoch,
                     sockets,
-                    plan,
+                    plan: Box::new(plan),
                     link,
                     limits: Box::new(self.allowance.remaining()),
                 })

@@ -56,6 +56,7 @@ impl Resolved {
         let mounts = request::normalize(&node.paths, &mounts, wanted.has_images())?;
         (self.storage.ship, self.storage.close_sockets, self.storage.image) =
             (wanted.ship, wanted.close_sockets, wanted.image);
+        self.storage.allow_lock_gap = wanted.allow_lock_gap;
         (self.storage.ignore_file_identity, self.storage.added_images) =
             (wanted.ignore_file_identity, wanted.added_images);
         self.add_all(start, &mounts, definition).await?;

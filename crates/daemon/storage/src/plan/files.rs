@@ -108,6 +108,9 @@ impl Planner {
                 continue;
             }
             if self.transfer.is_shared(&path, &lookup, &theirs)? {
+                if ours.kind == FileKind::Regular && lookup.space.is_local && !theirs.space.is_local {
+                    self.plan.on_network.push(path.clone().into());
+                }
                 let is_written = ours.kind == FileKind::Regular && usage > Usage::Read;
                 self.shared.extend((is_written && !lookup.space.is_local).then_some(path));
                 continue;

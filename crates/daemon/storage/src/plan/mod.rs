@@ -130,7 +130,7 @@ impl Planner {
         storage.needs_root_devices = false;
         let mut plan = FilePlan::default();
         (plan.checker, plan.close_sockets) = (Checker::Daemons, storage.close_sockets.clone());
-        plan.checks_identity = !job.ignores_identity;
+        (plan.checks_identity, plan.allows_lock_gap) = (!job.ignores_identity, storage.allow_lock_gap);
         Planner {
             transfer,
             standby: None,
@@ -397,7 +397,7 @@ impl Planner {
             let is_root = mount.is_root();
             let (is_copied, keeps_offsets) = match &mut mount.source {
                 Source::Volume(volume) => {
-                    let is_copied = self.plan_volume(volume)?;
+                    let is_copied = self.plan_volume(volume, Path::new(&mount.target))?;
                     // Each node unpacks an image into directories with their own order.
                     (is_copied, !is_copied || volume.directory().is_none() && !is_root)
                 }
@@ -436,7 +436,7 @@ impl Planner {
     }
 
     /// Plans a volume, and returns whether it is copied.
-    fn plan_volume(&mut self, volume: &mut VolumeRecord) -> Result<bool> {
+    fn plan_volume(&mut self, volume: &mut VolumeRecord, mounted_at: &Path) -> Result<bool> {
         if self.standby.as_ref().is_some_and(|standby| standby.has(volume)) {
             volume.set_shared(&self.job.participants.target, false);
             return Ok(true);
@@ -444,7 +444,11 @@ impl Planner {
         let is_shared = match volume.directory().map(Path::new) {
             Some(path) => {
                 let (ours, theirs) = (self.node.look_up(path)?, self.transfer.look_up_one(path)?);
-                self.transfer.is_shared(path, &ours, &theirs)?
+                let is_shared = self.transfer.is_shared(path, &ours, &theirs)?;
+                self.plan
+                    .on_network
+                    .extend((is_shared && !theirs.space.is_local).then(|| mounted_at.to_owned().into()));
+                is_shared
             }
             None => false,
         };

@@ -40,6 +40,7 @@ use crate::job::{Announced, Externals, Job, Leftovers, Stopped};
 use crate::migration::connection::{Arrival, Frame, Peer, extension};
 use crate::migration::files::{self, Files};
 use crate::migration::home::{Home, Left};
+use crate::migration::locks::Handover;
 use crate::migration::postcopy::PageServer;
 use crate::migration::stats::Stats;
 use crate::migration::{SocketsOffer, error_chain, forward_queued_packets, pack};
@@ -89,6 +90,8 @@ struct Driver {
     /// The causes of the migration's failure, once they are known.
     obstacles: Vec<Obstacle>,
     tree: Option<checkpoint::Source>,
+    // Dropped after the tree, which takes its locks again.
+    locks: Handover,
     machine: Source,
     peer: Peer,
     /// The error with which sending the hello failed.
@@ -169,6 +172,7 @@ impl Driver {
         };
         let greeting = hello_sent.is_ok().then(|| peer.next());
         let clocks = tree.clocks();
+        let locks = Handover::new(plan.clone(), &job.shared.file, &target.name);
         let files = Files::new(plan, &job.shared.file, &mut tree);
         let blockers = match tree.blockers(&job.externals()) {
             Ok(blockers) => blockers,
@@ -191,6 +195,7 @@ impl Driver {
             files,
             obstacles: Vec::new(),
             tree: Some(tree),
+            locks,
             machine,
             peer,
             hello_error: hello_sent.err(),
@@ -394,6 +399,7 @@ impl Driver {
             Action::Discard => {
                 self.over = Some(Instant::now());
                 self.stats.leave(self.peer.sent_bytes());
+                self.tree.iter_mut().for_each(|tree| self.locks.commit(tree));
                 Done::NoEvent
             }
             Action::Finish(outcome) => {
@@ -412,6 +418,9 @@ impl Driver {
             Ok(offer) => checkpoint::Offer { clocks: self.clocks, ..offer },
             Err(error) => return blocked(&error),
         };
+        if let Err(obstacles) = self.locks.prepare(tree) {
+            return Done::Failed(obstacles);
+        }
         self.precopy.shape = Shape::of(&self.job, &offer);
         if let Err(done) = self.check_latency() {
             return done;
@@ -462,7 +471,11 @@ impl Driver {
             && let Err(error) = tree.resume()
         {
             tracing::error!(error = error_chain(&error), "the job did not resume cleanly after an aborted migration");
+            self.job
+                .stdio
+                .append_notice(&format!("the job can't resume after an aborted migration: {}", error_chain(&error)));
         }
+        self.locks.end();
         self.job.stdio.resume();
         tracing::info!(downtime = ?self.stats.downtime(), "the job runs on the source");
         if let Err(error) = self.job.shared.limit() {

@@ -171,6 +171,7 @@ impl Driver {
 
     fn stop_job(&mut self) -> Done {
         self.job.shared.pauses.forbid();
+        self.locks.begin_pause();
         if let Err(reason) = daemon::check(&self.job.shared.file.control) {
             let remedy = "repeat the command when the daemon and the cluster store respond again; see migd doctor";
             return Done::Failed(vec![
@@ -313,6 +314,10 @@ impl Driver {
             if let Err(obstacles) = self.files.finish(late, &mut self.peer) {
                 return Done::Failed(obstacles);
             }
+        }
+        // As late as possible. The target takes the locks after the commit.
+        if let Err(obstacles) = self.locks.release(tree) {
+            return Done::Failed(obstacles);
         }
         // A slow dump predicts a slow restore. Timing out then would only lengthen the pause.
         self.peer.allow_commit(COMMIT_TIME_FACTOR * self.stats.downtime());
