@@ -152,6 +152,12 @@ pub struct UpgradeOptions {
     pub image: Option<ImageRef>,
     /// Whether to stop the old version first, and hold new connections until the new one is ready.
     pub hold: bool,
+    /// Whether both versions may run at once although the job writes data. Otherwise its daemon sets `hold` for it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub side_by_side: bool,
+    /// Whether the user has chosen `grace_ms`, so that it also applies if the daemon sets `hold`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_grace_chosen: bool,
     /// How long the old version may take to finish its connections, once it gets no new ones.
     pub grace_ms: u64,
     /// How long the new version may take to become ready.
@@ -163,6 +169,18 @@ pub struct UpgradeOptions {
     pub ports: Option<Vec<u16>>,
     /// Replaces the job's stop timeout.
     pub stop_timeout_ms: Option<u64>,
+}
+
+impl UpgradeOptions {
+    /// The default of `grace_ms` with `hold`. It is short, because new connections wait meanwhile.
+    pub const GRACE_WITH_HOLD_MS: u64 = 1000;
+
+    /// Sets `hold` for a job that can't run twice.
+    pub fn impose_hold(&mut self) {
+        if !std::mem::replace(&mut self.hold, true) && !self.is_grace_chosen {
+            self.grace_ms = self.grace_ms.min(Self::GRACE_WITH_HOLD_MS);
+        }
+    }
 }
 
 /// Response to [`crate::DaemonRequest::Upgrade`].
@@ -218,6 +236,9 @@ pub struct UpgradeStatus {
     /// Why mounts were not refreshed. Only the daemon's first response has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Why the daemon has set [`UpgradeOptions::hold`]. Only its first response has this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hold_reason: Option<String>,
     /// The current stage.
     pub stage: UpgradeStage,
     /// The offset in the job's output at which the new version was started.

@@ -4,12 +4,14 @@
 use std::sync::Arc;
 
 use api::upgrade::{UpgradeBegun, UpgradeOptions, UpgradeStatus, VersionChange};
-use api::{ApiError, ErrorKind};
+use api::{ApiError, ErrorKind, FilePlan, HeldFile, Source, Usage};
 use daemon_node::node::containers::{qualify, statuses};
 use daemon_node::node::locate;
+use daemon_node::node::registry::LocalJob;
 use daemon_node::obstacles::{NO_CONTAINERS, too_old};
 use daemon_node::peer::{Feature, request};
 use daemon_node::task::{self, boxed};
+use daemon_storage::paths;
 use lifecycle::Durability;
 
 use crate::context::JobContext;
@@ -101,6 +103,11 @@ pub async fn begin_here(
         let reason = format!("has its sockets on node {}", home.node);
         return impossible(&reason, format!("return it there first: migd move {name} {}", home.node));
     }
+    let is_decided = options.hold || options.side_by_side || job.storage().has_images();
+    let hold_reason = if is_decided { None } else { Box::pin(written_data(&job)).await };
+    if hold_reason.is_some() {
+        options.impose_hold();
+    }
     let warnings = Box::pin(refresh::before_upgrade(owner, &job, options.hold)).await?;
     let definition = job.handle.description().require_definition("upgraded or restarted")?;
     let root = Box::pin(containers::upgrade::prepare(owner, &job, definition, &mut options)).await?;
@@ -112,11 +119,33 @@ pub async fn begin_here(
     }
     match begun? {
         Some(mut status) => {
-            status.warnings = warnings;
+            (status.warnings, status.hold_reason) = (warnings, hold_reason);
             Ok(Ok(status))
         }
         None => impossible("has a shim of an older release", format!("migrate it once, or run: migd restart {name}")),
     }
+}
+
+/// Describes a sign that the job writes data, which a second version would write at the same time. Logs don't count.
+async fn written_data(job: &LocalJob) -> Option<String> {
+    let storage = job.storage();
+    let is_lasting = |source: &Source| !matches!(source, Source::Tmpfs | Source::Scratch(_));
+    if let Some(mount) = storage.mounts.iter().find(|mount| !mount.read_only && is_lasting(&mount.source)) {
+        return Some(format!("it can write to its mount {:?}", mount.target));
+    }
+    let Ok(Some(survey)) = job.shim().survey(FilePlan::default()).await else {
+        return Some("its open files are unknown".to_owned());
+    };
+    if let Some(lock) = survey.locks.first() {
+        return Some(format!("it has locked {:?}", lock.path.0));
+    }
+    let is_data = |file: &HeldFile| match file.usage {
+        Usage::Append => !paths::is_log(&file.path),
+        Usage::Write => !paths::is_system_log(&file.path),
+        _ => false,
+    };
+    let written = tokio::task::spawn_blocking(move || survey.files.into_iter().find(is_data)).await;
+    written.ok()?.map(|file| format!("it writes to {:?}", file.path.0))
 }
 
 /// Saves a job's new version, and that it has just started. This needs no store.

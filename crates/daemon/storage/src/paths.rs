@@ -84,7 +84,7 @@ pub fn is_log(path: &Path) -> bool {
 }
 
 /// Whether a file is a text log in /var/log, which counts as a log in any open mode.
-pub(crate) fn is_system_log(path: &Path) -> bool {
+pub fn is_system_log(path: &Path) -> bool {
     path.starts_with(LOGS) && is_text(path)
 }
 

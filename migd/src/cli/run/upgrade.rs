@@ -11,9 +11,8 @@ use serde::Serialize;
 use crate::cli::Target;
 use crate::cli::shared::{duration, env_file, failure, output};
 
-/// The defaults of `--grace`. New connections wait during that of `--hold`.
+/// The default of `--grace` while both versions run.
 const GRACE_MS: u64 = 30_000;
-const GRACE_WITH_HOLD_MS: u64 = 1000;
 /// How long the job's node may be unreachable, as when its daemon restarts, and the delay between attempts.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
@@ -27,6 +26,9 @@ The new version starts beside the old one, and binds the same TCP ports. It is r
 and passes the job's health check. It then gets all new connections, and the old version is stopped once it has finished \
 its own. If the new version fails, the old one goes on.
 
+A job that writes data is upgraded as with --hold: one with a writable volume or bind mount, a file lock, or a file \
+other than a log that it has open for writing.
+
 A container is always upgraded as with --hold. With a new image, it gets an empty writable layer and keeps its volumes.
 
 Exit status: 0 if the job was upgraded; 4 if the new version failed; 126 or 127 if its program can't be executed or \
@@ -36,9 +38,12 @@ doesn't exist; 1 for other errors.";
 #[derive(Debug, clap::Args)]
 pub struct UpgradeArgs {
     /// Stop the old version first, and keep new connections waiting until the new one is ready. For programs that can't
-    /// run twice, such as a database
+    /// run twice [default for a job that writes data]
     #[arg(long)]
     hold: bool,
+    /// Run both versions at once even if the job writes data. This can corrupt the files of a database
+    #[arg(long, conflicts_with = "hold")]
+    side_by_side: bool,
     #[command(flatten)]
     timing: Timing,
     /// How long the new version must have run before it gets connections [default: 1s, or 0 for a server with --hold]
@@ -102,7 +107,8 @@ impl Timing {
     fn to_options(&self, hold: bool) -> UpgradeOptions {
         let mut options = UpgradeOptions::default();
         options.hold = hold;
-        options.grace_ms = self.grace.unwrap_or(if hold { GRACE_WITH_HOLD_MS } else { GRACE_MS });
+        options.grace_ms = self.grace.unwrap_or(if hold { UpgradeOptions::GRACE_WITH_HOLD_MS } else { GRACE_MS });
+        options.is_grace_chosen = self.grace.is_some();
         options.timeout_ms = self.timeout;
         options.stop_timeout_ms = self.time;
         options
@@ -121,9 +127,10 @@ struct Report {
 
 /// `migd upgrade`.
 pub async fn upgrade(target: &Target, args: UpgradeArgs) -> anyhow::Result<ExitCode> {
-    let UpgradeArgs { hold, timing, min_uptime, ports, env, env_file, workdir, image, job, command } = args;
+    let UpgradeArgs { hold, side_by_side, timing, min_uptime, ports, env, env_file, workdir, image, job, command } =
+        args;
     let mut options = timing.to_options(hold || image.is_given());
-    options.min_uptime_ms = min_uptime;
+    (options.min_uptime_ms, options.side_by_side) = (min_uptime, side_by_side);
     if min_uptime.is_some_and(|min_uptime| min_uptime >= options.timeout_ms) {
         return Err(ApiError::new(ErrorKind::Invalid, "--timeout must be longer than --min-uptime").into());
     }
@@ -203,6 +210,9 @@ async fn next_status(client: &Client, report: &Report) -> anyhow::Result<Upgrade
 async fn follow(client: &Client, mut report: Report, shows_progress: bool) -> anyhow::Result<Report> {
     let (mut shown, mut heard) = (None, Instant::now());
     output::warn(&std::mem::take(&mut report.status.warnings));
+    if let Some(reason) = report.status.hold_reason.take() {
+        output::note(&format!("job {} is stopped before its new version starts, because {reason}", report.job));
+    }
     while report.status.stage != UpgradeStage::Finished {
         if shows_progress && shown.replace(report.status.stage) != Some(report.status.stage) {
             describe(&report.status).iter().for_each(|text| output::inform(text));

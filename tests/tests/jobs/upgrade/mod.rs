@@ -3,6 +3,7 @@
 mod http;
 mod kernel_tcp;
 mod repeated;
+mod written_data;
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};

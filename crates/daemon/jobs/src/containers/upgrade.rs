@@ -16,9 +16,6 @@ use super::definition;
 use crate::context::JobContext;
 use crate::driver::shim;
 
-/// The longest grace period for a client that didn't ask for `--hold`, since new connections wait during it.
-const GRACE_MS: u64 = 1000;
-
 /// A new root, which must be kept until the upgrade has finished.
 #[derive(Debug)]
 pub struct NewRoot {
@@ -46,9 +43,11 @@ pub async fn prepare(
     let Some(old) = definition.storage.image.clone() else {
         return if options.image.is_some() { refuse("it doesn't run from an image".to_owned()) } else { Ok(None) };
     };
-    if !std::mem::replace(&mut options.hold, true) {
-        options.grace_ms = options.grace_ms.min(GRACE_MS);
+    if options.side_by_side {
+        let message = format!("job {name} on node {} is a container, whose versions can't run side by side", node.name);
+        return Err(ApiError::new(ErrorKind::Invalid, message).hint("leave out --side-by-side"));
     }
+    options.impose_hold();
     if options.image.is_none() && options.change.is_empty() {
         return Ok(None);
     }
