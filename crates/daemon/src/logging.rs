@@ -3,8 +3,8 @@
 //! Operators search the log by target, so a target is `daemon::SUBSYSTEM::…` whichever crate holds the subsystem.
 
 use std::fmt;
-use std::io::IsTerminal;
 
+use host::text::LogWriter;
 use tracing::Event;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::Registry;
@@ -23,11 +23,10 @@ const TARGETS: [(&str, &str); 6] = [
 
 /// Starts logging for the whole process.
 pub fn init(level: LevelFilter) {
-    let terminal = std::io::stderr().is_terminal();
-    let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(level).with_ansi(terminal);
+    let log = tracing_subscriber::fmt().with_writer(LogWriter::stderr).with_max_level(level).with_ansi(false);
     // Reporting a failed log write, for example on a full disk, would panic.
     let log = log.log_internal_errors(false);
-    let format = Format::default().with_ansi(terminal);
+    let format = Format::default().with_ansi(false);
     if logs_to_journal() {
         log.event_format(SubsystemTargets(format.without_time())).init()
     } else {

@@ -10,6 +10,7 @@
 //! - [`NodeAddress`]: a node's name and network addresses.
 //! - [`json`]: encodes JSON.
 //! - [`stdout`]: prints a command's results.
+//! - [`text`]: shows untrusted text, and quotes the words of commands.
 //! - [`text_file`]: reads a file that a user wrote.
 //! - [`units`]: parses sizes.
 
@@ -27,6 +28,7 @@ mod node_address;
 pub mod paths;
 pub mod reserve;
 pub mod stdout;
+pub mod text;
 pub mod text_file;
 pub mod units;
 

@@ -34,7 +34,7 @@ async fn main() -> ExitCode {
         // The shim starts its server by the binary's real path.
         _ if std::env::args_os().nth(1).is_some_and(|first| first == "-namespace") => return runtime::shim().await,
         Some(paths::CNI_PROGRAM) => return runtime::cni().await,
-        _ => tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init(),
+        _ => tracing_subscriber::fmt().with_writer(host::text::LogWriter::stderr).with_ansi(false).init(),
     }
     let result = match Command::parse() {
         Command::Agent(options) => agent::run(options).await,

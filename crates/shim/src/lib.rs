@@ -342,7 +342,8 @@ const DESCRIPTORS: u32 = 32 << 10;
 /// The shim couldn't start.
 pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     // Standard error is the job's shim.log. A test may have set a subscriber already.
-    let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(args.log).with_ansi(false);
+    let log =
+        tracing_subscriber::fmt().with_writer(host::text::LogWriter::stderr).with_max_level(args.log).with_ansi(false);
     // Otherwise a failed log write, as on a full disk, would panic and kill the job.
     let _ = log.log_internal_errors(false).try_init();
     // Preallocate the fd table, because growing it during a migration would add to the downtime.

@@ -3,6 +3,7 @@
 use std::ffi::CString;
 
 use api::{ApiError, ErrorKind, User};
+use host::text::ShellWord;
 use nix::unistd::{self, Gid, Group, Uid, getgrouplist};
 
 /// The user of `USER[:GROUP]`, given by names or numbers, and the variables that describe its account.
@@ -33,8 +34,10 @@ pub fn find(text: &str, node: &str) -> Result<(User, Vec<(String, String)>), Api
         }
         (None, None, _) => {
             let message = format!("node {node} has no user {name:?}");
-            return Err(ApiError::new(ErrorKind::Invalid, message)
-                .hint(format!("create it on that node: useradd --system {name}; `getent passwd` lists the users")));
+            return Err(ApiError::new(ErrorKind::Invalid, message).hint(format!(
+                "create it on that node: useradd --system {}; `getent passwd` lists the users",
+                ShellWord(name)
+            )));
         }
     };
     let groups = match account.as_ref().and_then(|account| CString::new(account.name.as_str()).ok()) {
@@ -58,8 +61,10 @@ fn find_group(text: &str, node: &str) -> Result<u32, ApiError> {
         Ok(Some(group)) => Ok(group.gid.as_raw()),
         Ok(None) => {
             let message = format!("node {node} has no group {text:?}");
-            Err(ApiError::new(ErrorKind::Invalid, message)
-                .hint(format!("create it on that node: groupadd --system {text}; `getent group` lists the groups")))
+            Err(ApiError::new(ErrorKind::Invalid, message).hint(format!(
+                "create it on that node: groupadd --system {}; `getent group` lists the groups",
+                ShellWord(text)
+            )))
         }
         Err(error) => Err(ApiError::internal(format!("can't look up group {text} on node {node}: {error}"))),
     }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use api::{ApiError, ErrorKind, Finding, Obstacle};
 use balance::placement::Violation;
 use checkpoint::Mismatch;
+use host::text::ShellWord;
 use volumes::transfer::Conflict;
 use volumes::{Side, StorageError};
 
@@ -134,7 +135,7 @@ impl Participants {
     pub fn obstacle(&self, reason: Reason) -> Obstacle {
         let Participants { job, source, target } = self;
         let migrate = |option: &str| format!("migd move {job} {target} {option}");
-        let volume = |directory: &Path| migrate(&format!("--volume {}", quoted(directory)));
+        let volume = |directory: &Path| migrate(&format!("--volume {}", ShellWord(directory)));
         let lasting = |code, message: String, remedy: String| Obstacle::new(code, message).remedy(remedy);
         let obstacle = match reason {
             Reason::OldTarget(lack) => lasting(
@@ -286,7 +287,7 @@ impl Participants {
         let restart = format!("restart the job on the target: migd stop {job} && migd start {job} --on {target}");
         let (cause, remedy) = match loss {
             IdentityLoss::Unmanaged(directory) => {
-                let remedy = match directory.as_deref().map(quoted) {
+                let remedy = match directory.as_deref().map(ShellWord) {
                     Some(directory) => format!(
                         "make the directory a managed volume, which restarts the job: migd volume convert {job} {directory}"
                     ),
@@ -322,10 +323,10 @@ impl Participants {
             Obstacle::new(code, format!("{} on node {target} {what}", path.display())).remedy(remedy)
         };
         let discard = |path: &Path| match (volume.is_absolute(), volume.symlink_metadata()) {
-            (false, _) => format!("to discard that copy: migd volume prune --diverged {}", volume.display()),
+            (false, _) => format!("to discard that copy: migd volume prune --diverged {}", ShellWord(volume)),
             // A mount point can't be renamed. The target is likely to be laid out as the source is.
             (true, Ok(found)) if is_mount_point(volume, &found) => {
-                format!("move {} out of {} on node {target}", quoted(path), quoted(volume))
+                format!("move {} out of {} on node {target}", ShellWord(path), ShellWord(volume))
             }
             (true, _) => format!("to set that data aside, run on node {target}: {}", move_away(volume)),
         };
@@ -341,7 +342,7 @@ impl Participants {
             Conflict::OtherVolume(path) => {
                 let remedy = format!(
                     "use another node; or, if `migd volume ls` shows it as stale: migd volume prune --force {}",
-                    path.display()
+                    ShellWord(&path)
                 );
                 on_target("other_volume", &path, "is a copy of another volume", remedy)
             }
@@ -357,7 +358,7 @@ impl Participants {
             }
             Conflict::MountPoint(path) => {
                 let what = "is a mount point that is not part of the volume";
-                on_target("mount_point", &path, what, format!("run on node {target}: umount {}", quoted(&path)))
+                on_target("mount_point", &path, what, format!("run on node {target}: umount {}", ShellWord(&path)))
             }
             Conflict::ReadOnly(path) => on_target(
                 "read_only",
@@ -401,8 +402,9 @@ pub fn of_violation(job: &str, node: &str, violation: &Violation, exists: bool) 
             "missing_label",
             format!("node {node} lacks the label {label}, which the job requires"),
             format!(
-                "use another node, or label this one: migd node label {node} {label}{}",
-                or_update(format!("--require-rm {}", label.key()))
+                "use another node, or label this one: migd node label {node} {}{}",
+                ShellWord(label.to_string()),
+                or_update(format!("--require-rm {}", ShellWord(label.key())))
             ),
         ),
         Violation::Avoids(other) => (
@@ -481,17 +483,8 @@ pub fn into_error(context: &str, obstacles: &[Obstacle]) -> ApiError {
     ApiError { hint: obstacles.iter().find_map(|obstacle| obstacle.remedy.clone()), ..error }
 }
 
-/// Quotes a path for the shell.
-pub fn quoted(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    match text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+:,@=".contains(&byte)) {
-        true => text.into_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
-}
-
 fn move_away(path: &Path) -> String {
-    format!("mv {0} {0}.old", quoted(path))
+    format!("mv {0} {0}.old", ShellWord(path))
 }
 
 fn is_mount_point(path: &Path, found: &std::fs::Metadata) -> bool {

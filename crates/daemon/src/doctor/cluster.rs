@@ -18,6 +18,7 @@ use daemon_node::peer::protocol::NodeProperties;
 use daemon_node::peer::{Feature, PeerError, request};
 use daemon_node::store::handle::Store;
 use daemon_node::task::boxed;
+use host::text::ShellWord;
 use tokio::task::JoinSet;
 
 use super::{dns, jobs, volumes};
@@ -111,7 +112,7 @@ fn uplinks(node: &NetworkContext) -> Vec<Finding> {
     for uplink in node.uplinks() {
         let (what, remedy) = match links.iter().find(|link| link.name == *uplink) {
             Some(link) if link.up => continue,
-            Some(_) => (format!("the uplink {uplink} is down"), format!("ip link set {uplink} up")),
+            Some(_) => (format!("the uplink {uplink} is down"), format!("ip link set {} up", ShellWord(uplink))),
             None => (
                 format!("the uplink {uplink} no longer exists"),
                 "restart the daemon with the current interface as --uplink; `ip link` lists them".to_owned(),

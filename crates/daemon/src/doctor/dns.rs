@@ -9,6 +9,7 @@ use std::time::Duration;
 use api::Finding;
 use daemon_node::node::Node;
 use dns::{RESOLV_CONF, ResolvConf, ZoneFile};
+use host::text::ShellWord;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -62,7 +63,7 @@ fn unpublished(node: &Node) -> Option<Finding> {
                 "the jobs on that node can't resolve its name",
                 format!(
                     "df -h {}; free some space if it is full, then: systemctl restart migd",
-                    node.paths.root().display()
+                    ShellWord(node.paths.root())
                 ),
             ));
         }

@@ -6,6 +6,7 @@ use std::path::Path;
 use api::Finding;
 use daemon_node::node::Node;
 use daemon_storage::health::{self, Disk};
+use host::text::ShellWord;
 
 /// The disk of the state directory is left to the `storage` module, which needs no daemon.
 pub fn check(node: &Node) -> Vec<Finding> {
@@ -37,7 +38,8 @@ pub fn check(node: &Node) -> Vec<Finding> {
                 match health.disk_full {
                     true => format!("free some space on node {here}, or move the job: migd move {name} NODE"),
                     false => format!(
-                        "delete files in it, or grow it if it is managed: migd volume resize {volume} --size SIZE"
+                        "delete files in it, or grow it if it is managed: migd volume resize {} --size SIZE",
+                        ShellWord(&volume)
                     ),
                 },
             )

@@ -25,6 +25,7 @@ use daemon_node::task::Backoff;
 use daemon_node::topology::Reach;
 use daemon_node::{state_dir, systemd};
 use host::paths::StatePaths;
+use host::text::ShellWord;
 use ipnet::{IpNet, Ipv6Net};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -203,8 +204,8 @@ async fn open_store(store: &Store, paths: &StatePaths, etcd: Option<EtcdLocation
         let Some(to) = backend.moved() else {
             if let Some(etcd) = etcd {
                 bail!(
-                    "this node serves the embedded cluster store; to switch to etcd: migd cluster migrate-store \
-                 {etcd}"
+                    "this node serves the embedded cluster store; to switch to etcd: migd cluster migrate-store {}",
+                    ShellWord(etcd.to_string())
                 );
             }
             return Ok(Backend::Local(Arc::new(backend)));

@@ -9,10 +9,10 @@ use api::{ApiError, ErrorKind};
 use cluster_addr::VolumeRecord;
 use daemon_node::node::Node;
 use daemon_node::node::registry::Phase;
-use daemon_node::obstacles::quoted;
 use daemon_node::peer::PeerStream;
 use daemon_node::peer::protocol::Arriving;
 use daemon_node::task::boxed;
+use host::text::ShellWord;
 use lifecycle::copies::Refusal;
 use tokio::time::Instant;
 use volumes::transfer::Undecided;
@@ -114,7 +114,7 @@ async fn admit(node: &Arc<StorageContext>, volume: &VolumeRecord, job: Option<&s
             let message = format!("the copy of {name} on node {own} has writes of another run, and is not overwritten");
             Err(ApiError::new(ErrorKind::Conflict, message).hint(match volume.directory() {
                 Some(path) => {
-                    format!("to set that data aside, run on node {own}: mv {0} {0}.old", quoted(path.as_ref()))
+                    format!("to set that data aside, run on node {own}: mv {0} {0}.old", ShellWord(path))
                 }
                 None => format!("to discard that copy: migd volume prune --diverged {name}"),
             }))

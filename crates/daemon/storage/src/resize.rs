@@ -14,6 +14,7 @@ use cluster_addr::{StoredVolume, VolumeRecord};
 use daemon_node::obstacles::too_old;
 use daemon_node::peer::{Feature, request};
 use daemon_node::task::boxed;
+use host::text::ShellWord;
 use volumes::{Image, ImageSpec, Location, Storage};
 
 use crate::context::StorageContext;
@@ -141,7 +142,7 @@ fn grow(node: &StorageContext, mut volume: VolumeRecord, wanted_bytes: u64) -> R
     let location = copies::location(&volume);
     let Location::Image(recorded) = &location else {
         return Err(invalid("it is a directory, which has the size of its disk".into())
-            .hint(format!("to give it a size of its own: migd volume convert JOB {name} --size SIZE")));
+            .hint(format!("to give it a size of its own: migd volume convert JOB {} --size SIZE", ShellWord(&name))));
     };
     if wanted_bytes > SIZE_MAX_BYTES {
         return Err(invalid("a volume's size must be at most 8T".into()));

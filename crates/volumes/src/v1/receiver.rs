@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use host::text::ShellWord;
 use rustix::io::Errno;
 
 use super::Error;
@@ -244,7 +245,7 @@ impl Volume {
 
     fn differs(&self, path: &[u8], how: &str) -> Error {
         let (shown, root) = (self.folder.shown(path), self.folder.shown(&self.root));
-        let (shown, root) = (shown.display(), root.display());
+        let (shown, root) = (shown.display(), ShellWord(root));
         Error::Refused(format!(
             "{shown} {how} on the target node, so the copy is not overwritten; to discard it, run on that node: mv {root} {root}.old"
         ))

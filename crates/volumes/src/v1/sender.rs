@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use host::text::ShellWord;
 use rustix::fs::{FileType, Stat};
 use serde_bytes::ByteBuf;
 
@@ -346,7 +347,7 @@ impl Walk {
         };
         if *self.device.get_or_insert(status.st_dev) != status.st_dev {
             let shown = shown();
-            let shown = shown.display();
+            let shown = ShellWord(shown);
             return Err(Error::Refused(format!(
                 "{shown} is a separate file system; add --volume {shown}, or unmount it"
             )));

@@ -73,7 +73,7 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
     let now = unix_ms();
     let mut text = String::new();
     let mut line = |key: &str, value: &str| {
-        let _ = writeln!(text, "{key:<10} {value}");
+        let _ = writeln!(text, "{key:<10} {}", sanitize(value));
     };
     line("name", &job.name);
     line("id", &job.id);

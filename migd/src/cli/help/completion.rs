@@ -44,7 +44,7 @@ pub fn print_script(args: &CompletionArgs) -> anyhow::Result<ExitCode> {
     let (shells, mut script) = (Shells::builtins(), Vec::new());
     let shell = shells.completer(&args.shell).context("unknown shell")?;
     shell.write_registration(VARIABLE, "migd", "migd", "migd", &mut script)?;
-    host::stdout::print(&(String::from_utf8(script)? + if args.shell == "zsh" { ZSH_AUTOLOAD } else { "" }))?;
+    host::stdout::print_raw(&(String::from_utf8(script)? + if args.shell == "zsh" { ZSH_AUTOLOAD } else { "" }))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use api::archive::ArchiveRequest;
 use api::{ApiError, BEST_NODE, Client, ErrorKind, JobView, RestoreRequest, Source, StorageSnapshot};
+use host::text::ShellWord;
 use shim::job_file::{AtomicRename, VolumeWriter};
 
 use crate::cli::shared::archive::{self, Session};
@@ -65,7 +66,7 @@ impl Saving {
             let hint = match is_running {
                 true => format!("the job is still running on node {}, and no file was written", job.node),
                 false => {
-                    format!("the job was checkpointed without them; to restore it: migd restore {}", plain.display())
+                    format!("the job was checkpointed without them; to restore it: migd restore {}", ShellWord(plain))
                 }
             };
             let message = format!("the volumes of job {} were not saved: {error:#}", job.name);

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use anyhow::Context;
 use cluster_addr::JobRecord;
+use host::text::ShellWord;
 use identity::LinkEnd;
 use serde::{Deserialize, Serialize};
 use shim::job_file::{self, FileError, Reader, RestoreOutcome, SaveOptions, SavedCheckpoint, Writer};
@@ -199,7 +200,7 @@ fn describe(summary: &CheckpointSummary) -> String {
         Some(downtime_us) => {
             format!("{head}; it was paused for {} and is still running on node {node}\n", time(*downtime_us))
         }
-        None => format!("{head}; to restore it: migd restore {file}\n"),
+        None => format!("{head}; to restore it: migd restore {}\n", ShellWord(file)),
     }
 }
 

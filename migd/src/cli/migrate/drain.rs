@@ -18,7 +18,7 @@ use api::{
     ApiError, Client, DrainJob, DrainOutcome, DrainProgress, DrainReport, DrainRequest, DrainState, ErrorKind,
     MigrationOptions, Prediction, request,
 };
-use host::stdout::{print, print_json};
+use host::stdout::{print, print_json, print_raw};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -282,7 +282,7 @@ fn print_outcome(
         let noun = if names.len() == 1 { "job" } else { "jobs" };
         let mut message = format!("{noun} {} can't migrate from node {node}:", names.join(", "));
         for obstacle in &first.obstacles {
-            message += &format!("\n  {}\n    remedy: {}", sanitize(&obstacle.what), obstacle.remedy);
+            message += &format!("\n  {}\n    remedy: {}", sanitize(&obstacle.what), sanitize(&obstacle.remedy));
         }
         // The outcome of the whole drain determines the exit status.
         let _ = failure::report(failure::REFUSED, &message, None);
@@ -355,7 +355,7 @@ impl ProgressTable {
     }
 
     fn row(&self, cells: [&str; 4]) -> String {
-        let [job, target, state, pause] = cells;
+        let [job, target, state, pause] = cells.map(sanitize);
         let [a, b, c] = self.widths;
         format!("{job:<a$}  {target:<b$}  {state:<c$}  {pause}").trim_end().to_owned() + "\n"
     }
@@ -404,7 +404,7 @@ impl ProgressTable {
             text += &format!("{} waiting\n", jobs(waiting));
             self.live += 1;
         }
-        print(&(text + "\x1b[?7h"))
+        print_raw(&(text + "\x1b[?7h"))
     }
 
     /// Returns the escape sequence that erases the lines to be redrawn.
@@ -415,6 +415,6 @@ impl ProgressTable {
 
     fn end(&mut self) -> std::io::Result<()> {
         let text = self.erase_sequence();
-        if text.is_empty() { Ok(()) } else { print(&text) }
+        if text.is_empty() { Ok(()) } else { print_raw(&text) }
     }
 }

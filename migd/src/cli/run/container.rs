@@ -8,6 +8,7 @@ use api::{
 };
 use clap::ArgGroup;
 use daemon::image_error;
+use host::text::ShellWord;
 use images::{Origin, SourceOptions};
 
 use crate::cli::shared::output;
@@ -68,7 +69,7 @@ impl ImageChoice {
             }
             if self.pull == Some(Pull::Never) {
                 let error = ApiError::new(ErrorKind::NotFound, format!("the local node has no image {text}"));
-                return Err(error.hint(format!("get it first: migd image pull {text}")).into());
+                return Err(error.hint(format!("get it first: migd image pull {}", ShellWord(text))).into());
             }
         }
         let origin = origin.map_err(image_error)?;

@@ -44,7 +44,10 @@ pub fn show(error: &anyhow::Error) {
         None if error.is::<ClientError>() => ErrorKind::Unavailable,
         None => ErrorKind::Internal,
     };
-    print(kind, &format!("{error:#}"), hint(error).as_deref());
+    let message = format!("{error:#}");
+    // A daemon's message is one line, so a line break in it is part of a name.
+    let is_one_line = api_error(error).is_some() && !output::is_json();
+    print(kind, &if is_one_line { output::sanitize(&message) } else { message }, hint(error).as_deref());
 }
 
 /// Prints a failure that has an exit status of its own, and returns that status. The message may have several lines.
@@ -73,7 +76,9 @@ pub fn show_usage(error: &clap::Error) {
 }
 
 fn print(kind: impl Serialize, message: &str, hint: Option<&str>) {
-    let text = format!("migd: {message}{}", hint.map(|hint| format!("\nmigd: {hint}")).unwrap_or_default());
+    // No further line may pass for a message or a hint of its own.
+    let part = |text: &str| format!("migd: {}", text.replace("\nmigd:", "\n migd:"));
+    let text = Vec::from_iter([message].into_iter().chain(hint).map(part)).join("\n");
     output::message(&serde_json::json!({ "error": { "kind": kind, "message": message, "hint": hint } }), &text);
 }
 

@@ -6,6 +6,8 @@
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+pub use host::text::command_line;
+use host::text::{Untrusted, sanitize_json, sanitize_lines};
 use serde::Serialize;
 
 static JSON: AtomicBool = AtomicBool::new(false);
@@ -30,24 +32,24 @@ pub fn result(value: &impl Serialize, text: &str) -> io::Result<()> {
 
 /// Prints a message on standard error: `value` in one line with `--json`, and otherwise `text`.
 pub fn message(value: &serde_json::Value, text: &str) {
-    let line = if is_json() { format!("{value}\n") } else { format!("{text}\n") };
+    let line = if is_json() { sanitize_json(&value.to_string()) } else { sanitize_lines(text) } + "\n";
     // If standard error is closed, nothing else can show the message.
     let _ = io::stderr().write_all(line.as_bytes());
 }
 
 /// Reports progress.
 pub fn inform(text: &str) {
-    message(&serde_json::json!({ "note": text }), &format!("migd: {text}"));
+    message(&serde_json::json!({ "note": text }), &format!("migd: {}", Untrusted(text)));
 }
 
 /// Prints a remark on a result.
 pub fn note(text: &str) {
-    message(&serde_json::json!({ "note": text }), &format!("migd: note: {text}"));
+    message(&serde_json::json!({ "note": text }), &format!("migd: note: {}", Untrusted(text)));
 }
 
 /// Prints a warning.
 pub fn warning(text: &str) {
-    message(&serde_json::json!({ "warning": text }), &format!("migd: warning: {text}"));
+    message(&serde_json::json!({ "warning": text }), &format!("migd: warning: {}", Untrusted(text)));
 }
 
 /// Prints the warnings that come with an incomplete listing.
@@ -55,32 +57,9 @@ pub fn warn(warnings: &[String]) {
     warnings.iter().for_each(|text| warning(text));
 }
 
-/// Replaces control characters in untrusted text, which a terminal would interpret.
+/// Keeps untrusted text on one line, as part of a longer output.
 pub fn sanitize(text: &str) -> String {
-    text.replace(char::is_control, "?")
-}
-
-/// Formats a command so that a shell reads the same arguments from it. The result has no control characters.
-pub fn command_line(argv: &[String]) -> String {
-    // A shell would take a first word with `=` for an assignment.
-    let quote = |(index, word): (usize, &String)| quote(word, index == 0 && word.contains('='));
-    argv.iter().enumerate().map(quote).collect::<Vec<_>>().join(" ")
-}
-
-fn quote(word: &str, always: bool) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || "_-+=.,:/@%".contains(c);
-    if !always && !word.is_empty() && !word.starts_with('=') && word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    if !word.contains(char::is_control) {
-        return format!("'{}'", word.replace('\'', r"'\''"));
-    }
-    let escape = |c: char| match c {
-        '\n' | '\t' | '\r' | '\'' | '\\' => c.escape_default().to_string(),
-        _ if c.is_control() => c.to_string().bytes().map(|byte| format!("\\{byte:03o}")).collect(),
-        _ => c.to_string(),
-    };
-    format!("$'{}'", word.chars().map(escape).collect::<String>())
+    Untrusted(text).to_string()
 }
 
 /// Formats a byte count in decimal units.
@@ -94,19 +73,4 @@ pub fn size(bytes: u64) -> String {
         unit += 1;
     }
     if unit == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", UNITS[unit]) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_shell_reads_a_command_line_back() {
-        let words = ["--a=b,c", "", "it's", "a b", "$HOME", "*", "~", "#", "!x", "é", "a\n'\\\x1b1\u{9b}", "{a,b}"];
-        let line = command_line(&words.map(str::to_owned));
-        assert!(!line.contains(char::is_control), "{line}");
-        let echoed = std::process::Command::new("bash").arg("-c").arg(format!("printf '%s|' {line}")).output().unwrap();
-        assert_eq!(String::from_utf8(echoed.stdout).unwrap(), words.join("|") + "|");
-        assert_eq!(command_line(&["redis", "--save", "", "--a=b"].map(str::to_owned)), "redis --save '' --a=b");
-    }
 }

@@ -43,7 +43,7 @@ impl Progress {
         let mut out = std::io::stderr().lock();
         // Line wrapping is off, so that the next line replaces all of this one. Progress is optional, so write errors are
         // ignored.
-        let _ = write!(out, "\r\x1b[K\x1b[?7l{text}\x1b[?7h");
+        let _ = write!(out, "\r\x1b[K\x1b[?7l{}\x1b[?7h", output::sanitize(text));
         let _ = out.flush();
     }
 }

@@ -3,6 +3,7 @@
 use std::io;
 
 use host::stdout::print;
+use host::text::Untrusted;
 
 /// Prints rows under a header, in columns.
 ///
@@ -13,6 +14,7 @@ pub fn print_table<const N: usize>(header: [String; N], rows: impl Iterator<Item
 }
 
 fn table<const N: usize>(header: [String; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let rows = rows.map(|row| row.map(|cell| Untrusted(cell).to_string()));
     let rows: Vec<[String; N]> = std::iter::once(header).chain(rows).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: [usize; N] = std::array::from_fn(width);
@@ -35,8 +37,8 @@ mod tests {
 
     #[test]
     fn columns_are_as_wide_as_their_widest_cell() {
-        let rows = [["a", "1"], ["long", "22"]].map(|row| row.map(str::to_owned));
+        let rows = [["a", "1"], ["l\x1b\ng", "22"]].map(|row| row.map(str::to_owned));
         let text = table(["NAME", "N"].map(str::to_owned), rows.into_iter());
-        assert_eq!(text, "NAME  N\na     1\nlong  22\n");
+        assert_eq!(text, "NAME  N\na     1\nl??g  22\n");
     }
 }

@@ -4,3 +4,4 @@ mod examples;
 mod group;
 mod habits;
 mod manual;
+mod untrusted_text;

@@ -8,6 +8,7 @@ use api::added_containers::split_path;
 use api::{ApiError, ErrorKind, JobStorage, Mount, RequestedSource, Source, VolumeConversion};
 use cluster_addr::{JobId, VolumeRecord};
 use daemon_node::task::boxed;
+use host::text::ShellWord;
 use volumes::{Location, Selection, Side, StorageError};
 
 use super::{adopt, directory, fetch, invalid, managed, request};
@@ -61,8 +62,10 @@ impl Conversion {
                     }
                     (Some(path), true) => (Some(path.to_owned()), Some(volume.clone())),
                     (Some(_), false) => {
-                        return Err(invalid(format!("{target} is only a part of a volume"))
-                            .hint(format!("convert all of it: migd volume convert {job} {}", mount.target)));
+                        return Err(invalid(format!("{target} is only a part of a volume")).hint(format!(
+                            "convert all of it: migd volume convert {job} {}",
+                            ShellWord(&mount.target)
+                        )));
                     }
                 }
             }

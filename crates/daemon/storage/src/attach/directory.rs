@@ -11,8 +11,8 @@ use api::{ApiError, ErrorKind, RunRequest, User, unix_ms};
 use cluster_addr::{StoredVolume, VolumeKind, VolumeRecord};
 use daemon_node::ids;
 use daemon_node::node::Node;
-use daemon_node::obstacles::quoted;
 use daemon_node::task::boxed;
+use host::text::ShellWord;
 use tokio::sync::watch;
 use volumes::{CopyState, Mark};
 
@@ -146,9 +146,8 @@ pub(crate) async fn of_running_job(node: &Arc<StorageContext>, path: &str) -> Re
     if !stored.record.is_current_on(&node.name) {
         let message =
             format!("{path} on node {} is a stale copy of a volume that is on node {}", node.name, stored.record.node);
-        return Err(
-            ApiError::new(ErrorKind::Conflict, message).hint(format!("restart the job with: migd run -v {path}"))
-        );
+        return Err(ApiError::new(ErrorKind::Conflict, message)
+            .hint(format!("restart the job with: migd run -v {}", ShellWord(&path))));
     }
     Ok(stored.record.moved_to(&node.name))
 }
@@ -193,7 +192,7 @@ pub async fn stale_copies(
     let Some(used) = used else { return Ok(stale) };
     let message = format!("{} on node {} is a stale copy of a volume", used.display(), node.name);
     Err(ApiError::new(ErrorKind::Conflict, message)
-        .hint(format!("to get the current copy first, add: -v {}", quoted(&used))))
+        .hint(format!("to get the current copy first, add: -v {}", ShellWord(&used))))
 }
 
 /// The volumes that have this path, and the directory's mark.
@@ -245,7 +244,7 @@ fn refuse_orphan(node: &Node, path: &str, mark: Option<&Mark>, allow_stale_ms: O
 }
 
 pub(crate) fn move_away(node: &Node, path: &str) -> String {
-    format!("move it away on node {1}: mv {0} {0}.old", quoted(Path::new(path)), node.name)
+    format!("move it away on node {1}: mv {0} {0}.old", ShellWord(path), node.name)
 }
 
 /// The record of a new volume, which the store doesn't have yet.

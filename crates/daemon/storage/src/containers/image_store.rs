@@ -10,6 +10,7 @@ use daemon_node::node::{Node, ping};
 use daemon_node::store::census::Census;
 use daemon_node::store::manifests::Records;
 use daemon_node::task::boxed;
+use host::text::ShellWord;
 use images::{Digest, Image, ImageInfo, Removed, Store};
 use lifecycle::Custody;
 
@@ -65,7 +66,7 @@ async fn remove(node: &Arc<StorageContext>, mut request: ImageRequest) -> Result
             _ => return Err(ApiError::new(ErrorKind::Invalid, "this daemon doesn't know the request")),
         }
     };
-    let force = format!("migd image rm --force {}", name.as_deref().unwrap_or("IMAGE"));
+    let force = format!("migd image rm --force {}", ShellWord(name.as_deref().unwrap_or("IMAGE")));
     let unknown = |error: ApiError| {
         ApiError::new(error.kind, format!("node {} can't tell which images other jobs need: {error}", node.name))
             .hint(format!("to remove one anyway: {force}"))

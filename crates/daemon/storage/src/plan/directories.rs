@@ -6,7 +6,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use api::{HeldFile, Usage};
-use daemon_node::obstacles::{Reason, quoted};
+use daemon_node::obstacles::Reason;
+use host::text::ShellWord;
 use volumes::transfer::Conflict;
 use volumes::{FileKind, Item, Location, Selection, Status};
 
@@ -41,7 +42,7 @@ impl Planner {
                 self.notes.push(format!(
                     "{file} in the job's working directory has changed since the job started, and stays on node {}; --volume {} copies it",
                     participants.source,
-                    quoted(path)
+                    ShellWord(path)
                 ));
             }
             return Ok(());

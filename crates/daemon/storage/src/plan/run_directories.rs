@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use api::{HeldFile, Usage};
-use daemon_node::obstacles::quoted;
+use host::text::ShellWord;
 use volumes::{FileKind, Location, Side, Status, StorageError};
 
 use super::files::Entry;
@@ -41,7 +41,7 @@ impl Planner {
             }
             match self.plan_run_directory(&path, status, held) {
                 Ok(true) => {}
-                Ok(false) | Err(StorageError::File { .. }) => left.push(quoted(&path)),
+                Ok(false) | Err(StorageError::File { .. }) => left.push(ShellWord(&path).to_string()),
                 Err(error) => return Err(error),
             }
         }

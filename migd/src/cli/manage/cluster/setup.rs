@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use cluster_addr::store::etcd::EtcdLocation;
+use host::text::ShellWord;
 use identity::token::Token;
 use ipnet::IpNet;
 
@@ -202,7 +203,7 @@ impl Service {
         let state = self.configuration.state();
         configuration::write_bootstrap_file(&state, options)?;
         if !is_systemd_managed(&self.file) {
-            let start = format!("migd daemon --config {}", self.file.display());
+            let start = format!("migd daemon --config {}", ShellWord(&self.file));
             let text = format!("the cluster settings are saved; now run: {start}\n");
             output::result(&json!({ "daemon": null, "start_command": start }), &text)?;
             return Ok(None);

@@ -1,5 +1,7 @@
 //! The stable code of each cause, and its remedy.
 
+use host::text::ShellWord;
+
 use super::{Cause, UnixAddress, UnsupportedMemory};
 
 /// The action that a user can take about a cause.
@@ -84,11 +86,11 @@ impl Cause {
             Cause::ThreadsWithPidNamespace => ("threads_with_pid_namespace", no_sandbox()),
             Cause::SegmentInOwnNamespace => ("segment_in_own_namespace", no_sandbox()),
             Cause::NetworkInterface { name, host_pid } => {
-                ("network_interface", enter(host_pid, "-n", format!("ip link delete {}", quoted(name))))
+                ("network_interface", enter(host_pid, "-n", format!("ip link delete {}", ShellWord(name))))
             }
             Cause::FirewallRules { table, host_pid } => {
                 // The family, then the name.
-                let words: Vec<String> = table.splitn(2, ' ').map(quoted).collect();
+                let words: Vec<String> = table.splitn(2, ' ').map(|word| ShellWord(word).to_string()).collect();
                 ("firewall_rules", enter(host_pid, "-n", format!("nft delete table {}", words.join(" "))))
             }
             Cause::LegacyFirewallRules { command, table, host_pid } => {
@@ -98,7 +100,7 @@ impl Cause {
             }
             Cause::IpsecPolicy => ("ipsec_policy", Restart),
             Cause::MountedByJob { path, host_pid } => {
-                ("mounted_by_job", enter(host_pid, "-m -p", format!("umount {}", quoted(&path.to_string_lossy()))))
+                ("mounted_by_job", enter(host_pid, "-m -p", format!("umount {}", ShellWord(path))))
             }
             Cause::MountLost => ("mount_lost", Restart),
             Cause::PrivateMount { .. } => {
@@ -181,7 +183,7 @@ impl Cause {
                 Advice::Remedy(format!(
                     "if the program reconnects after a restart of that service, add --close-socket {}; \
                      otherwise run both programs in one job",
-                    quoted(&server.to_string())
+                    ShellWord(server.to_string())
                 )),
             ),
             Cause::JournalStreamStarting => ("journal_stream_starting", Retry),
@@ -225,15 +227,6 @@ impl Cause {
             ),
         }
     }
-}
-
-/// Quotes one word for the shell. The job controls these names, and root pastes the resulting command.
-fn quoted(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:@+,".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use api::{Finding, Prevented};
+use host::text::ShellWord;
 use volumes::DiskUsage;
 
 use super::Machine;
@@ -21,7 +22,7 @@ pub(super) fn state(machine: &Machine) -> Vec<Finding> {
     let Some(path) = &machine.state else { return Vec::new() };
     // Before the first start, only an ancestor exists.
     let Some(present) = path.ancestors().find(|path| path.is_dir()) else { return Vec::new() };
-    let shown = path.display();
+    let shown = ShellWord(path);
     if let Err(error) = try_to_write(present) {
         let remedy =
             format!("df -h {shown}; mount | grep ' / '; touch {shown}/try: free some space, or use another --state");
