@@ -32,9 +32,17 @@ pub struct Preview {
     /// The process's non-leader threads, in serialized form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub threads: Option<ByteBuf>,
+    /// The oldest seccomp filter that the process doesn't inherit from init, in serialized form.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub filter: Option<ByteBuf>,
 }
 
 impl Preview {
+    /// A preview that predicts nothing.
+    pub fn empty(process: u32) -> Preview {
+        Preview { process, slots: Vec::new(), epolls: Vec::new(), threads: None, filter: None }
+    }
+
     /// Decodes the output of `rmp_serde::to_vec_named`.
     ///
     /// # Errors
@@ -165,7 +173,7 @@ pub fn preview(job: &Job<'_>, external: &dyn External, most: usize) -> Result<(V
         };
         let slots: Vec<_> = table.entries.iter().filter_map(slot).collect();
         let process = process.process;
-        let with_slots = |slots: &[_]| Preview { process, slots: slots.to_vec(), epolls: Vec::new(), threads: None };
+        let with_slots = |slots: &[_]| Preview { slots: slots.to_vec(), ..Preview::empty(process) };
         parts.extend(slots.chunks(most).map(with_slots));
         let numbers: FxHashSet<RawFd> = slots.iter().map(|(number, _)| *number).collect();
         for entry in &table.entries {
@@ -176,7 +184,7 @@ pub fn preview(job: &Job<'_>, external: &dyn External, most: usize) -> Result<(V
             let watches = watches(&scan, table, entry, &numbers);
             let part = |watches: &[_]| EpollPreview { number: entry.number, watches: watches.to_vec() };
             let epolls = watches.chunks(WATCHES).map(|watches| vec![part(watches)]);
-            parts.extend(epolls.map(|epolls| Preview { process, slots: Vec::new(), epolls, threads: None }));
+            parts.extend(epolls.map(|epolls| Preview { epolls, ..Preview::empty(process) }));
         }
     }
     Ok((parts, epolls))

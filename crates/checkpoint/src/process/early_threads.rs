@@ -23,7 +23,7 @@ use sys::process::PidNamespace;
 use sys::ptrace::Stopped;
 
 use crate::process::restore;
-use crate::process::state::memory_barriers;
+use crate::process::state::{memory_barriers, seccomp};
 use crate::process::stubs::{EarlyThreads, Stub, Stubs};
 
 /// The largest fd table that is preallocated. A larger one grows during the pause.
@@ -49,9 +49,6 @@ struct ThreadsPreview {
 
 /// Lists the threads of each multithreaded process.
 pub(crate) fn preview(inside: &SandboxView, processes: &[TrackedProcess]) -> Vec<Preview> {
-    let Ok(inherited) = inside.proc.status(Task::Process(1)).map(|init| init.seccomp_filters) else {
-        return Vec::new();
-    };
     let threads = |process: &TrackedProcess| {
         // The process may have exited.
         let mut numbers = inside.proc.threads(process.process).ok()?;
@@ -60,7 +57,6 @@ pub(crate) fn preview(inside: &SandboxView, processes: &[TrackedProcess]) -> Vec
             return None;
         }
         let status = inside.proc.status(Task::Process(process.process)).ok()?;
-        // A process with its own seccomp filters is skipped: they have to be installed before its threads exist.
         let credentials = Credentials::new(&status, 0);
         let inner = |&number: &u32| {
             let own = inside.proc.status(Task::Thread(process.process, number)).ok()?;
@@ -68,7 +64,7 @@ pub(crate) fn preview(inside: &SandboxView, processes: &[TrackedProcess]) -> Vec
         };
         let inner_numbers = numbers.iter().filter(|_| status.numbers.len() > 1).filter_map(inner).collect();
         let descriptors = checkpoint_descriptors::table_size(process.pid).unwrap_or_default();
-        (status.seccomp_filters == inherited).then_some(ThreadsPreview {
+        Some(ThreadsPreview {
             numbers,
             inner_numbers,
             credentials,
@@ -78,7 +74,7 @@ pub(crate) fn preview(inside: &SandboxView, processes: &[TrackedProcess]) -> Vec
     };
     let preview = |process: &TrackedProcess| {
         let threads = codec::to_vec(&threads(process)?).ok().map(ByteBuf::from);
-        Some(Preview { process: process.process, slots: Vec::new(), epolls: Vec::new(), threads })
+        Some(Preview { threads, ..Preview::empty(process.process) })
     };
     processes.iter().filter_map(preview).collect()
 }
@@ -173,10 +169,12 @@ fn has_inherited_state(live: &LiveProcess, early: &EarlyThreads) -> bool {
 }
 
 fn matching(live: &LiveProcess, early: &EarlyThreads) -> HashSet<u32> {
+    // A thread can't install filters of its own once it has dropped its privileges.
+    let common = seccomp::common(&live.threads);
     let fits = live.threads.iter().filter(|thread| {
         early.numbers.get(&thread.thread) == Some(&thread.numbers)
             && thread.credentials == early.credentials
-            && thread.filters.is_empty()
+            && thread.filters.len() == common
             && thread.places.is_none()
     });
     fits.map(|thread| thread.thread).collect()

@@ -7,6 +7,7 @@
 //! | `lineage` | reads the parents and sessions of the job's processes |
 //! | `fork_order` | plans the forks that reproduce these parents and sessions |
 //! | `stubs` | empty processes on the target, into which images are restored |
+//! | `early_filter` | installs a common seccomp profile on the target during pre-copy |
 //! | `early_threads` | creates threads on the target during pre-copy |
 //! | `restore` | restores a process into its stub |
 //! | `exited` | recreates file descriptors that refer to exited processes |
@@ -15,6 +16,7 @@
 //! | `unshared` | UTS, IPC, cgroup and network namespaces |
 
 pub(crate) mod dump;
+pub(crate) mod early_filter;
 pub(crate) mod early_threads;
 pub(crate) mod exited;
 pub(crate) mod fork_order;

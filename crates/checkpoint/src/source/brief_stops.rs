@@ -18,6 +18,7 @@ use sys::ptrace::back_off;
 
 use super::userfaultfd;
 use crate::process::dump::IdleProcesses;
+use crate::process::early_filter::OldestFilters;
 use crate::throttle::Throttle;
 use crate::throttle::hold::Hold;
 
@@ -38,11 +39,18 @@ pub(super) struct BriefStops {
     latest: RefCell<(Weak<Stop>, u32)>,
     /// Set if processes are queried in their first stop.
     pub idle: RefCell<Option<IdleProcesses>>,
+    pub filters: RefCell<OldestFilters>,
 }
 
 impl BriefStops {
     pub fn new(inside: SandboxView, throttle: Throttle) -> Rc<BriefStops> {
-        Rc::new(BriefStops { inside, throttle, latest: RefCell::default(), idle: RefCell::default() })
+        Rc::new(BriefStops {
+            inside,
+            throttle,
+            latest: RefCell::default(),
+            idle: RefCell::default(),
+            filters: RefCell::default(),
+        })
     }
 
     pub fn callbacks(self: &Rc<Self>) -> StopProcess {
@@ -71,6 +79,7 @@ impl BriefStops {
         let TrackedProcess { process, pid, .. } = process;
         let failed = |what: &'static str| move |error: io::Error| Error::process(process, what, error);
         let frozen = all.iter_mut().find(|frozen| frozen.process == process).ok_or(Error::Gone)?;
+        self.filters.borrow_mut().note(&self.inside, frozen)?;
         let region = Region::install(frozen.leader()?, REGION_AT, true)
             .map_err(failed("mapping pages for injected syscalls"))?;
         let made = userfaultfd::inject(frozen.leader()?, region, pid);

@@ -173,10 +173,11 @@ impl Source {
         self.deadline.check()?;
         let init = self.inside.proc.status(Task::Process(1));
         let init = init.map_err(|error| Error::system("reading the status of a job's init", error))?;
+        let early_filters = self.sleepers.as_ref().and_then(|sleepers| sleepers.filters());
         let mut context = dump::Context {
             inside: &self.inside,
             deadline: self.deadline,
-            filters: Filters::new(init.seccomp_filters),
+            filters: early_filters.unwrap_or_else(|| Filters::new(init.seccomp_filters)),
             removed: &mut descriptors.removed,
             programs: Vec::new(),
             namespaces: unshared::DumpedNamespaces::new(self.inside.init)

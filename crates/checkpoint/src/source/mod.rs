@@ -420,6 +420,7 @@ impl Source {
         self.incremental = self.incremental.take().or_else(|| Incremental::new(&processes, self.verifies));
         self.idle_threads = freeze::idle_threads(&self.inside, &living).into_iter().flat_map(|(_, all)| all).collect();
         self.prepare_dump(&living, parts.iter().map(|part| part.slots.len()).sum());
+        parts.extend(self.stops.filters.borrow().preview(&living));
         parts.extend(early_threads::preview(&self.inside, &living));
         Ok(parts)
     }

@@ -47,6 +47,7 @@ use crate::image_extension::Extension;
 use crate::pause_heap::ItemCounts;
 use crate::preflight::admission::{self, MappedFiles};
 use crate::preflight::offer::Offer;
+use crate::process::early_filter;
 use crate::process::restore::signal_actions::EarlyActions;
 use crate::process::restore::sleepers::{self, EarlyImages};
 use crate::process::restore::{self, alive};
@@ -279,6 +280,9 @@ impl Target {
             return Ok(());
         }
         let inbox = self.stubs.inside.inbox.clone();
+        if let Some(filter) = &preview.filter {
+            early_filter::install(self.stubs.get(process)?, filter)?;
+        }
         let are_possible = early_threads::are_possible(&self.filler.current_layout().namespaces, process);
         if let Some(threads) = preview.threads.as_ref().filter(|_| are_possible) {
             let pids = Arc::clone(&self.stubs.inside.pids);

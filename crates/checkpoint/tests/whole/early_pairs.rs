@@ -83,7 +83,7 @@ fn migrate(between: Between) -> Outcome {
             let slots = Vec::from_iter((0..8).zip((0..).map(ExternalKey::Socket)));
             let files = slots.iter().map(|_| sys::fd::events::eventfd(0, false)).collect::<Result<Vec<_>, _>>()?;
             let process = offer.processes.first().ok_or("the offer has no process")?.process;
-            target.place_early(&Preview { process, slots, epolls: Vec::new(), threads: None }, &files)?;
+            target.place_early(&Preview { slots, ..Preview::empty(process) }, &files)?;
         }
     }
     source.freeze()?;

@@ -59,8 +59,7 @@ fn early_descriptors() -> Outcome {
                 Vec::from_iter(numbers.map(|number| (number, ExternalKey::Socket(number.cast_unsigned().into()))));
             let pipes =
                 slots.iter().map(|_| Ok(std::io::pipe()?.0.into())).collect::<std::io::Result<Vec<OwnedFd>>>()?;
-            target
-                .place_early(&Preview { process, slots: slots.clone(), epolls: Vec::new(), threads: None }, &pipes)?;
+            target.place_early(&Preview { slots: slots.clone(), ..Preview::empty(process) }, &pipes)?;
             for ((number, key), pipe) in slots.iter().zip(&pipes) {
                 let own = fs::read_link(format!("/proc/self/fd/{}", pipe.as_raw_fd()))?;
                 ensure!(fs::read_link(format!("/proc/{stub}/fd/{number}"))? == own, "fd {number} is another pipe");

@@ -228,6 +228,16 @@ impl Program {
         unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) }
     }
 
+    /// Whether the filter allows an x86-64 call. False for any filter that [`Program::evaluate`] can't follow.
+    pub fn allows(&self, number: i64, args: [u64; 6]) -> bool {
+        let is_supported = |instruction: &Instruction| match instruction.code {
+            // The other words are the instruction pointer.
+            LOAD_WORD => matches!(instruction.operand, 0 | 4 | 16..64),
+            code => [AND, JUMP, JUMP_EQUAL, JUMP_GREATER, JUMP_ANY_BIT, Instruction::finish(0).code].contains(&code),
+        };
+        self.0.iter().all(is_supported) && self.evaluate(ARCH_X86_64, number, args) == libc::SECCOMP_RET_ALLOW
+    }
+
     /// Evaluates the filter for a call as the kernel would, for tests and explanations. Returns a `SECCOMP_RET_*`
     /// value.
     pub fn evaluate(&self, arch: u32, number: i64, args: [u64; 6]) -> u32 {

@@ -26,10 +26,15 @@ fn compile(fixture: &Fixture, name: &str) -> String {
 
 /// Runs a program in a directory volume, and migrates it back and forth.
 fn migrate_busy(fixture: &Fixture, name: &str) {
+    migrate_busy_with(fixture, name, &[]);
+}
+
+fn migrate_busy_with(fixture: &Fixture, name: &str, options: &[&str]) {
     let program = compile(fixture, name);
     let seed = std::env::var("MIGD_SEED").unwrap_or_else(|_| "1".to_owned());
     fixture.sh("A", "mkdir /srv/busy");
-    expect(fixture, "A", &["run", "-d", "--name", name, "-v", "/srv/busy", "-w", "/srv/busy", &program, &seed], 0);
+    let run = ["run", "-d", "--name", name, "-v", "/srv/busy", "-w", "/srv/busy"];
+    expect(fixture, "A", &[&run[..], options, &[&program, &seed]].concat(), 0);
     let correct_lines = || {
         let log = fixture.logs("A", name);
         assert!(!log.contains("wrong"), "{name}.c with seed {seed}: {}", log.replace("correct\n", ""));
@@ -42,6 +47,15 @@ fn migrate_busy(fixture: &Fixture, name: &str) {
         let before = correct_lines();
         assert!(moved.status.success(), "seed {seed}: {}\n{}", text(&moved.stderr), fixture.state_logs());
         wait_until("the program continues", || correct_lines() > before + 1);
+    }
+}
+
+/// The target installs the profile during pre-copy, and processes and threads appear both before and after that.
+#[test]
+#[ignore = "slow: repeats three programs"]
+fn forks_and_threads_migrate_under_a_seccomp_profile() {
+    for name in ["forks", "threads", "sleepers"] {
+        migrate_busy_with(&Setup::default().unkind().up(), name, &["--security-opt", "seccomp=builtin"]);
     }
 }
 

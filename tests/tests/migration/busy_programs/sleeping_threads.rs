@@ -22,7 +22,11 @@ def await_tracking():
     while b' uw' not in open('/proc/self/smaps', 'rb').read(4096): time.sleep(0.001)";
 
 fn start(fixture: &Fixture) -> Python {
-    let mut job = Python::start(fixture, "A", "job", &[]);
+    start_with(fixture, &[])
+}
+
+fn start_with(fixture: &Fixture, options: &[&str]) -> Python {
+    let mut job = Python::start(fixture, "A", "job", options);
     job.run(SLEEPERS);
     job
 }
@@ -58,8 +62,17 @@ fn a_write_to_the_timer_slack_is_kept() {
 
 #[test]
 fn the_pause_omits_them() {
+    assert_omitted(&[]);
+}
+
+#[test]
+fn the_pause_omits_them_under_a_seccomp_profile() {
+    assert_omitted(&["--security-opt", "seccomp=builtin"]);
+}
+
+fn assert_omitted(options: &[&str]) {
     let fixture = Fixture::new();
-    let mut job = start(&fixture);
+    let mut job = start_with(&fixture, options);
     let freeze_bytes = |arguments: &[&str]| match serde_json::from_str(&fixture.migd_output("A", arguments)) {
         Ok(api::MigrationOutcome::Moved(summary)) => summary.freeze_bytes,
         other => panic!("{other:?}"),

@@ -8,8 +8,8 @@
 //! nanosleep reports the remaining time if the program passed a buffer for it. For other calls, the time
 //! between the call and the first stop is unknown and is waited again: a timeout may expire late, but never early.
 //!
-//! A program's own seccomp filter may kill it for restart_syscall, which it never calls itself. In such a program the
-//! original call is restarted with its full timeout.
+//! A seccomp filter may kill a program for restart_syscall, which it never calls itself. Under a filter that might do so,
+//! the original call is restarted with its full timeout.
 
 use std::collections::HashMap;
 use std::io;
@@ -50,6 +50,19 @@ fn is_about_to_continue(registers: &Registers, call: &RecordedCall) -> bool {
     registers.result() == libc::SYS_restart_syscall && (rip.wrapping_add(CALL_BYTES), rsp) == call.place
 }
 
+/// Whether the thread's seccomp filters, apart from the `inherited` ones, allow restart_syscall(2).
+fn may_restart(stopped: &Stopped, registers: &Registers, inherited: usize) -> io::Result<bool> {
+    let mut number = inherited;
+    while stopped.has_filter(number)? {
+        let filter = stopped.filter(number)?;
+        if !filter.is_some_and(|(program, _)| program.allows(libc::SYS_restart_syscall, registers.call_arguments())) {
+            return Ok(false);
+        }
+        number += 1;
+    }
+    Ok(true)
+}
+
 fn place(registers: &Registers) -> (u64, u64) {
     (registers.get(Register::Rip), registers.get(Register::Rsp))
 }
@@ -72,7 +85,7 @@ impl InterruptedCalls {
         let mut registers = stopped.registers()?;
         let mut known = self.known();
         let is_first = registers.result() == restart::BLOCK && registers.call() != Some(libc::SYS_restart_syscall);
-        if is_first && stopped.has_filter(filters()?)? {
+        if is_first && !may_restart(stopped, &registers, filters()?)? {
             known.remove(&thread);
             registers.set(Register::Rax, restart::NO_HANDLER.cast_unsigned());
             let mask = stopped.signal_mask()?;

@@ -56,7 +56,7 @@ pub(crate) fn processes(
 ) -> Result<()> {
     // Most processes run nothing between their settings and their last batch, so one batch does for both.
     let is_simple = |image: &ProcessImage, live: &LiveProcess| {
-        matches!(live.threads.as_slice(), [only] if only.thread == image.process && only.filters.is_empty() && only.places.is_none())
+        matches!(live.threads.as_slice(), [only] if only.thread == image.process && only.places.is_none())
             && tree.layout.namespaces.member(image.process).is_none()
     };
     let mut batches = Vec::new();
@@ -64,6 +64,7 @@ pub(crate) fn processes(
         batches.push((image.process, settings(stubs.get(image.process)?, live)));
     }
     stubs.run_each(&batches, "setting its signal handlers")?;
+    install_common_filters(stubs, tree)?;
     let inherited = Inherited::read(&stubs.inside);
     let inside = stubs.inside.clone();
     let loader =
@@ -97,6 +98,23 @@ pub(crate) fn processes(
     Ok(())
 }
 
+/// Installs the seccomp filters that all threads of a process share. Threads that are created later inherit them.
+fn install_common_filters(stubs: &mut Stubs, tree: &TreeImage) -> Result<()> {
+    let mut remaining = Vec::new();
+    for (image, live) in alive(tree) {
+        let installed = stubs.get(image.process)?.filter.as_ref();
+        let batches = seccomp::install_common(&tree.filters, (image.process, &live.threads), installed)?;
+        remaining.push((image.process, batches.into_iter()));
+    }
+    loop {
+        let next = Vec::from_iter(remaining.iter_mut().filter_map(|(process, own)| Some((*process, own.next()?))));
+        if next.is_empty() {
+            return Ok(());
+        }
+        stubs.run_each(&next, "installing its seccomp filters")?;
+    }
+}
+
 /// The processes of an image that aren't zombies.
 pub(crate) fn alive(image: &TreeImage) -> impl Iterator<Item = (&ProcessImage, &LiveProcess)> {
     image.processes.iter().filter_map(|process| match &process.state {
@@ -105,7 +123,7 @@ pub(crate) fn alive(image: &TreeImage) -> impl Iterator<Item = (&ProcessImage, &
     })
 }
 
-/// Restores a process's seccomp filters, namespaces and threads. Returns the result of [`thread::set_up`].
+/// Restores a process's namespaces, its threads and their own seccomp filters. Returns the result of [`thread::set_up`].
 fn process<'a>(
     stubs: &mut Stubs,
     image: &ProcessImage,
@@ -116,14 +134,7 @@ fn process<'a>(
 ) -> Result<(Option<&'a ThreadImage>, SyscallBatch)> {
     let filters = tree.filters.as_slice();
     let inside = stubs.inside.clone();
-    let stub = stubs.get(image.process)?;
-    // Filters installed now are inherited by all threads created later.
     let common = seccomp::common(&live.threads);
-    if let Some(first) = live.threads.first() {
-        for batch in seccomp::install(filters, &first.filters[..common])? {
-            stub.run(&batch, "installing its seccomp filters")?;
-        }
-    }
     let member = tree.layout.namespaces.member(image.process);
     let users = member.map_or(0, |member| member.users);
     let children = member.and_then(|member| member.children);
@@ -144,7 +155,7 @@ fn process<'a>(
     }
     let stub = stubs.get(image.process)?;
     for thread in &live.threads {
-        for batch in seccomp::install(filters, &thread.filters[common..])? {
+        for batch in seccomp::install(filters, &thread.filters[common..], 0)? {
             stub.run_on(thread.thread, &batch, "installing a thread's seccomp filters")?;
         }
         if let Some(places) = &thread.places {

@@ -37,7 +37,10 @@ type Request = Box<dyn FnOnce(&mut Tracer) + Send>;
 
 /// The sleepers of a job. Dropping this value detaches them.
 #[derive(Debug)]
-pub(crate) struct Sleepers(Option<(Sender<Request>, JoinHandle<()>)>);
+pub(crate) struct Sleepers {
+    tracer: Option<(Sender<Request>, JoinHandle<()>)>,
+    filters: Option<Filters>,
+}
 
 impl Sleepers {
     /// Dumps those of these threads that still sleep. Each entry is a PID with its TIDs.
@@ -57,15 +60,21 @@ impl Sleepers {
             }
         };
         let thread = std::thread::Builder::new().name("sleepers".into()).spawn(serve).map_err(failed)?;
-        let sleepers = Sleepers(Some((requests, thread)));
+        let mut sleepers = Sleepers { tracer: Some((requests, thread)), filters: None };
         sleepers.call(move |tracer| idle.iter().for_each(|(process, threads)| tracer.watch(*process, threads)))?;
         sleepers.call(Tracer::detach_others)?;
+        sleepers.filters = sleepers.call(|tracer| tracer.filters.take())?;
         Ok(sleepers)
     }
 
     /// The images of the threads that haven't woken up yet.
     pub fn images(&self) -> Result<Vec<EarlyThreadImages>> {
         self.call(|tracer| tracer.images())
+    }
+
+    /// The seccomp filters to which the early images refer. The final image's table must begin with them.
+    pub fn filters(&self) -> Option<Filters> {
+        self.filters.clone()
     }
 
     /// Starts looking for changed sleepers, in the background. All other threads must be stopped. With `verifies`,
@@ -99,7 +108,7 @@ impl Sleepers {
 
     /// If the tracer has panicked, the next [`Sleepers::call`] reports that.
     fn send(&self, request: Request) {
-        if let Some((requests, _)) = &self.0 {
+        if let Some((requests, _)) = &self.tracer {
             let _ = requests.send(request);
         }
     }
@@ -107,7 +116,7 @@ impl Sleepers {
 
 impl Drop for Sleepers {
     fn drop(&mut self) {
-        if let Some((requests, thread)) = self.0.take() {
+        if let Some((requests, thread)) = self.tracer.take() {
             drop(requests);
             let _ = thread.join();
         }

@@ -41,6 +41,8 @@ pub(super) struct Tracer {
     held: BTreeMap<Pid, Held>,
     /// Set if a sleeper was lost during a freeze.
     failure: Option<Error>,
+    /// The seccomp filters to which the early images refer.
+    pub filters: Option<Filters>,
 }
 
 struct Sleeper {
@@ -67,7 +69,14 @@ pub(crate) struct Dumped {
 
 impl Tracer {
     pub fn new(inside: SandboxView) -> Tracer {
-        Tracer { inside, processes: BTreeMap::new(), asleep: BTreeMap::new(), held: BTreeMap::new(), failure: None }
+        Tracer {
+            inside,
+            processes: BTreeMap::new(),
+            asleep: BTreeMap::new(),
+            held: BTreeMap::new(),
+            failure: None,
+            filters: None,
+        }
     }
 
     /// Dumps and watches threads of a running process. After an error, the remaining ones are left to the pause.
@@ -104,7 +113,8 @@ impl Tracer {
             threads.push((number, thread));
         }
         let Some((_, first)) = threads.first_mut() else { return Ok(()) };
-        let filters = &mut Filters::new(inside.proc.status(Task::Process(INIT)).map_err(failed)?.seccomp_filters);
+        let inherited = inside.proc.status(Task::Process(INIT)).map_err(failed)?.seccomp_filters;
+        let filters = self.filters.get_or_insert_with(|| Filters::new(inherited));
         // One thread maps and unmaps the region. An execve(2) kills it, so it can't unmap the next program's memory.
         let region = Region::install(first, REGION_AT, true).map_err(failed)?;
         let dump = ThreadDump::new(inside, (process, Some(region)), filters, Deadline::default());
@@ -293,10 +303,10 @@ fn stop_sleeping(inside: &SandboxView, process: u32, numbers: &[u32]) -> Vec<(u3
     seized.into_iter().filter_map(sleeping).collect()
 }
 
-/// Whether an image refers to nothing else, and its thread can be killed without injected syscalls.
+/// Whether an image refers to nothing but seccomp filters, and its thread can be killed without injected syscalls.
 fn is_self_contained(thread: &Stopped, image: &ThreadImage) -> bool {
-    let ThreadImage { pending, filters, places, dispatch, robust_list: (head, _), .. } = image;
-    let is_plain = pending.is_empty() && filters.is_empty() && places.is_none() && dispatch.is_none();
+    let ThreadImage { pending, places, dispatch, robust_list: (head, _), .. } = image;
+    let is_plain = pending.is_empty() && places.is_none() && dispatch.is_none();
     is_plain && robust_futexes::is_empty(thread, *head)
 }
 

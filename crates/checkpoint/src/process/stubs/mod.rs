@@ -18,7 +18,7 @@ use checkpoint_memory::{Argument, Batch};
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::image::layout::{Area, Backing, KernelArea, ProcessLayout};
 use checkpoint_model::image::namespaces::{Level, Namespaces};
-use checkpoint_model::image::{Credentials, Rseq, SignalAction};
+use checkpoint_model::image::{Credentials, Filter, Rseq, SignalAction};
 use checkpoint_model::job::{INIT, REGION_AT};
 use checkpoint_model::obstacles::cause::{Cause, ProcessAttribute};
 use checkpoint_sandbox::namespaces::restore::Mounts;
@@ -56,6 +56,8 @@ pub(crate) struct Stub {
     pub threads: BTreeMap<u32, Stopped>,
     /// The threads that were created during pre-copy.
     pub early_threads: EarlyThreads,
+    /// The seccomp filter that it got during pre-copy, or has inherited from such a stub.
+    pub filter: Option<Filter>,
     /// The current address ranges of vvar and vDSO, the vDSO last.
     kernel: Vec<(u64, u64)>,
     /// The nested PID namespaces that it is in, with its PID in each.
@@ -277,6 +279,7 @@ impl Stubs {
             has_region: true,
             threads: BTreeMap::new(),
             early_threads: EarlyThreads::default(),
+            filter: self.stubs.get(&creator).and_then(|creator| creator.filter.clone()),
             kernel: self
                 .stubs
                 .get(&creator)

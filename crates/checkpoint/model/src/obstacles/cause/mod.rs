@@ -266,6 +266,8 @@ pub enum ProcessAttribute {
     ExitSignal,
     /// The IDs of its threads in nested PID namespaces.
     ThreadIds,
+    /// Its oldest seccomp filter.
+    Seccomp,
 }
 
 impl fmt::Display for ProcessAttribute {
@@ -277,6 +279,7 @@ impl fmt::Display for ProcessAttribute {
             ProcessAttribute::ControllingTerminal => "controlling terminal",
             ProcessAttribute::ExitSignal => "exit signal",
             ProcessAttribute::ThreadIds => "thread IDs",
+            ProcessAttribute::Seccomp => "seccomp profile",
         })
     }
 }
