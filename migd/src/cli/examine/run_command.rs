@@ -119,6 +119,10 @@ impl Line {
             Some(api::Seccomp::Builtin) => self.option("security-opt", ["seccomp=builtin"]),
             Some(api::Seccomp::Unconfined) => self.option("security-opt", ["seccomp=unconfined"]),
             Some(_) => self.warnings.push("the job has a seccomp profile; add: --security-opt seccomp=FILE".to_owned()),
+            // The container was created before the built-in profile became the default.
+            None if job.storage.image.is_some() => self.warnings.push(
+                "the container has no seccomp profile; to keep that, add: --security-opt seccomp=unconfined".into(),
+            ),
             None => {}
         }
     }

@@ -19,8 +19,8 @@ pub struct SettingsArgs {
     /// Set a sysctl of the job's network or IPC namespace, such as kernel.shmmni=8192 (repeatable)
     #[arg(long, value_name = "NAME=VALUE", help_heading = "Isolation")]
     sysctl: Vec<Sysctl>,
-    /// Restrict the system calls with seccomp=builtin, which is as strict as Docker's default, or seccomp=FILE for a
-    /// profile in JSON; or lift the node's default with seccomp=unconfined. Also takes no-new-privileges (repeatable)
+    /// Restrict the system calls with seccomp=builtin, which is as strict as Docker's default and the default of
+    /// containers, or seccomp=FILE for a profile in JSON; or allow all with seccomp=unconfined. Also takes no-new-privileges (repeatable)
     #[arg(long, value_name = "OPTION", value_parser = SecurityOption::parse, help_heading = "Isolation")]
     security_opt: Vec<SecurityOption>,
 }

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 use tests::cli::assert_says;
+use tests::python::Python;
 use tests::{Fixture, Setup};
 
 use super::{RUN_FAILED, exec, image, migd, refused};
@@ -10,7 +11,7 @@ const FILTERS: &str = "echo $(cat /proc/1/status /proc/self/status | sed -n 's/S
 
 #[test]
 fn a_profile_holds_after_a_migration_and_a_restart() {
-    let fixture = Setup::default().daemon_arguments("--seccomp builtin").up();
+    let fixture = Fixture::new();
     let (image, file) = (image::build(&fixture, "app", "touch new", json!({})), fixture.path("profile.json"));
     let rule = json!({ "names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO", "errnoRet": 28 });
     std::fs::write(&file, json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule] }).to_string()).unwrap();
@@ -37,6 +38,44 @@ fn a_profile_holds_after_a_migration_and_a_restart() {
         &refused(&fixture, "run --cap-drop ALL --security-opt seccomp=builtin unshare -U true", 1),
         &["not permitted"],
     );
+}
+
+#[test]
+fn a_profile_keeps_timeouts_and_sleeping_threads_out_of_the_pause() {
+    let fixture = Setup::default().verifying_idle_state().up();
+    let mut job = Python::start(&fixture, "A", "job", &["--security-opt", "seccomp=builtin"]);
+    job.run(
+        "import threading
+wake, errors, libc = threading.Event(), [], ctypes.CDLL(None, use_errno=True)
+def wait(timeout): wake.wait(timeout); libc.syscall(250, 0, -3, 0); errors.append(ctypes.get_errno())
+threads = [threading.Thread(target=wait, args=[index % 2 * 1000 or None]) for index in range(100)]
+poller = threading.Thread(target=libc.poll, args=[None, 0, 1000000])
+for thread in threads + [poller]: thread.start()",
+    );
+    for (from, to) in [("A", "B"), ("B", "A")] {
+        let _ = fixture.migd_output(from, &["move", "job", to]);
+        assert_says(&fixture.state_logs(), &["101 threads were created before the pause"]);
+    }
+    // Only restart_syscall(2) continues a call with its remaining time.
+    let _ = fixture.migd_output("A", &["checkpoint", "--leave-running", "job", "-o", &fixture.path("file")]);
+    fixture.wait_until("poll continues", || {
+        job.run("open(f'/proc/self/task/{poller.native_id}/syscall').read().split()[0]") == "219"
+    });
+    // The profile denies keyctl(2) to every thread.
+    assert_eq!(job.run("wake.set(); [thread.join() for thread in threads]; errors.count(1)"), "100");
+}
+
+#[test]
+fn processes_that_are_forked_during_a_migration_have_the_profile_once() {
+    let fixture = Fixture::new();
+    let image = image::build(&fixture, "app", "touch new", json!({}));
+    let script = "while :; do sleep 0.3 & sleep 0.05; done";
+    migd(&fixture, &format!("run -d --name box --stop-timeout 0 --image {image} sh -c"), &[script]);
+    for node in ["B", "A", "B"] {
+        migd(&fixture, &format!("move box {node}"), &[]);
+        let counts = "cat /proc/[0-9]*/status 2>&- | sed -n 's/Seccomp_filters:.//p' | sort -u";
+        assert_eq!(exec(&fixture, "box", counts), "2\n");
+    }
 }
 
 #[test]

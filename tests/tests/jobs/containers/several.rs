@@ -40,9 +40,14 @@ fn they_share_and_keep_apart_the_same_things_after_migrations() {
     let fixture = Setup::default().unkind().up();
     fixture.sh("A", "echo secret >/srv/key");
     let hold = "exec 3</ 4</shared 5>>/tmp/gone 6</proc/self/status; rm /tmp/gone; echo kept >&5; mkdir /cwd; cd /cwd";
-    run(&fixture, "pod", "-v shared:/shared", &format!("{hold}; rmdir /cwd; httpd -p 80 -h /shared; {IDLE}"));
+    run(
+        &fixture,
+        "pod",
+        "-v shared:/shared --security-opt seccomp=unconfined",
+        &format!("{hold}; rmdir /cwd; httpd -p 80 -h /shared; {IDLE}"),
+    );
     let options = "-v shared:/shared -v /srv/key:/var/run/key:ro --tmpfs /tmp:size=1m -e WHO=side --ulimit nofile=99";
-    run(&fixture, "side", &format!("{options} --security-opt seccomp=builtin"), &format!("{hold}; {IDLE}"));
+    run(&fixture, "side", options, &format!("{hold}; {IDLE}"));
     run(&fixture, "user", "-u app --read-only -t", IDLE);
     fixture.wait_for_log("A", "pod/side", "up");
     exec(&fixture, "pod/side", "echo side | tee /shared/index.html /dev/shm/note /tmp/note /layer");

@@ -47,8 +47,8 @@ pub struct NodeOptions {
     #[arg(long, value_name = "ENGINE", default_value_t)]
     pub tcp: api::TcpEngine,
     /// Seccomp profile of containers started on this node, unless `migd run --security-opt` sets it: `builtin`,
-    /// `unconfined`, or the path of a profile in JSON. A container keeps its profile when it migrates [default: unconfined]
-    #[arg(long, value_name = "PROFILE", value_parser = api::Seccomp::load)]
+    /// `unconfined`, or the path of a profile in JSON. A container keeps its profile when it migrates
+    #[arg(long, value_name = "PROFILE", default_value = "builtin", value_parser = api::Seccomp::load)]
     pub seccomp: Option<api::Seccomp>,
     /// Don't keep the automatic backup of the embedded cluster store, which contains the CA key, on this node. On the
     /// node that serves the store: give it to no other node [default: off]
