@@ -40,7 +40,7 @@ use crate::configuration::args::{Args, host_name};
 use crate::configuration::{errors, legacy_state};
 use crate::membership::backup_keeper::Keeper;
 use crate::membership::join::{self, JoinMode};
-use crate::membership::{heartbeat, key_sync};
+use crate::membership::{heartbeat, key_sync, purge};
 use crate::server::context::Daemon;
 use crate::server::{control, metrics_port, peer_port};
 
@@ -338,6 +338,7 @@ fn start_cluster_tasks(node: &Arc<Daemon>) {
     tasks.spawn_loop("heartbeat", heartbeat::run(Arc::clone(&node.membership)));
     tasks.spawn_loop("gossip", daemon_cluster::load::gossip::run(Arc::clone(&node.load)));
     tasks.spawn_loop("keys", key_sync::watch(Arc::clone(node)));
+    tasks.spawn_loop("store purge", purge::run(Arc::clone(&node.store)));
     tasks.spawn_loop("node events", node_events::watch(Arc::clone(node)));
     tasks.spawn_loop("certificate renewal", renew::watch(Arc::clone(node)));
     tasks.spawn_loop("balancer records", balancer::records::watch(Arc::clone(&node.balancer)));

@@ -172,13 +172,16 @@ pub struct RunArgs {
     /// Add the container to this running job, whose address, IPC and volumes it shares. Commands select it as JOB/NAME
     #[arg(long, value_name = "JOB", requires = super::run::container::GROUP, conflicts_with = "wait", help_heading = super::run::container::HEADING)]
     pub job: Option<String>,
-    /// Set an environment variable; NAME alone passes its current value. The job also inherits the current environment,
-    /// or has that of its image (repeatable)
+    /// Set an environment variable; NAME alone passes its current value. The job also inherits PATH, TZ and the
+    /// variables of the locale and the terminal, or has those of its image (repeatable)
     #[arg(short, long = "env", value_name = "NAME[=VALUE]", value_parser = parse_variable)]
     pub env: Vec<(String, Option<String>)>,
     /// Read environment variables from a file, one `NAME[=VALUE]` per line (repeatable)
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<PathBuf>,
+    /// Pass the whole current environment to the job, including any secrets in it
+    #[arg(short = 'E', long, conflicts_with = super::run::container::GROUP)]
+    pub preserve_env: bool,
     /// IP address of the job, or the name of a reservation from `migd addr reserve` [default: any free address]
     #[arg(long, value_name = "NAME|IP")]
     pub address: Option<String>,

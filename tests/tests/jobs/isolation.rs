@@ -235,8 +235,18 @@ fn assert_limits_are_enforced(fixture: &Fixture, options: &[&str]) {
 fn only_a_file_that_root_alone_reads_holds_the_values_of_the_environment() {
     let fixture = Fixture::new();
     fs::write(fixture.path("variables"), "# a comment\nFROM_FILE=tea-cup\n").expect("the test's directory");
-    let arguments =
-        ["run", "-d", "--name", "keeper", "--user", "nobody", "--env-file", &fixture.path("variables"), "--"];
+    let arguments = [
+        "run",
+        "-d",
+        "--name",
+        "keeper",
+        "--user",
+        "nobody",
+        "-eTOKEN",
+        "--env-file",
+        &fixture.path("variables"),
+        "--",
+    ];
     let script = "echo $TOKEN $FROM_FILE $USER; exec sleep 1000";
     let mut command = fixture.migd("A", &[&arguments[..], &["sh", "-c", script]].concat());
     let started = command.env("TOKEN", "salt-shaker").output().expect("migd starts");
@@ -266,6 +276,38 @@ fn only_a_file_that_root_alone_reads_holds_the_values_of_the_environment() {
         assert!(!inspected.contains("salt-shaker") && !inspected.contains("tea-cup"), "{inspected}");
         fixture.move_job("keeper", from, to);
     }
+}
+
+#[test]
+fn a_job_inherits_only_harmless_variables() {
+    let fixture = Fixture::with_nodes(1);
+    let own = [("PATH", "/usr/bin"), ("LC_TIME", "C"), ("HOME", "/home/ada"), ("USER", "ada"), ("TOKEN", "secret")];
+    for (options, expected) in [
+        (&[][..], "/usr/bin C /root root"),
+        (&["--user", "nobody"], "/usr/bin C /nonexistent nobody"),
+        (&["-e", "TOKEN", "-e", "HOME"], "/usr/bin C /home/ada root secret"),
+        (&["--preserve-env"], "/usr/bin C /home/ada ada secret"),
+        (&["-E", "--user", "nobody"], "/usr/bin C /nonexistent nobody secret"),
+    ] {
+        let arguments = [&["run", "--rm", "-w", "/"], options, &["sh", "-c", "echo $PATH $LC_TIME $HOME $USER $TOKEN"]];
+        let output = fixture.migd("A", &arguments.concat()).envs(own).output().expect("migd starts");
+        assert_eq!(text(&output.stdout).trim(), expected, "{options:?}: {}", text(&output.stderr));
+    }
+}
+
+#[test]
+fn the_values_of_a_removed_job_leave_the_stores_file_and_its_backup() {
+    let fixture = Fixture::new();
+    let holders =
+        |node| fixture.sh(node, &format!("grep -rla tea-cup {} || true", fixture.lab.names().state(node).display()));
+    let _ = fixture
+        .migd_output("B", &["run", "-d", "--name=job", "--restart=always", "-e", "TOKEN=tea-cup", "sleep", "1000"]);
+    assert_ne!(holders("A"), "");
+    let _ = fixture.migd_output("B", &["rm", "-f", "job"]);
+    tests::wait::wait_or_explain(
+        || holders("A") + &holders("B"),
+        || holders("A").is_empty() && holders("B").is_empty(),
+    );
 }
 
 #[test]

@@ -10,6 +10,8 @@
 //! The store can migrate to another backend ([`Embedded::suspend_writes`], [`Embedded::seal`]). Afterwards every
 //! request fails with [`StoreError::Moved`], which gives the new location.
 
+mod purge;
+
 use std::{
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
@@ -30,7 +32,8 @@ pub const HISTORY_MAX: u64 = 10_000;
 const DATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("data");
 /// (revision, position in its transaction) -> (key, false for a deletion, value).
 const HISTORY: TableDefinition<'_, (u64, u32), (&str, bool, &[u8])> = TableDefinition::new("history");
-/// "revision" -> the latest revision; "compacted" -> the latest revision removed from the history.
+/// "revision" -> the latest revision; "compacted" -> the latest revision removed from the history;
+/// [`purge::mark_of`] a key -> a revision that has replaced a value.
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 
 /// "moved" -> the store's new location.
@@ -344,17 +347,18 @@ fn apply(write: &redb::WriteTransaction, transaction: &Transaction, history_max:
     meta.insert("revision", revision).map_err(storage)?;
     let mut history = write.open_table(HISTORY).map_err(storage)?;
     for (position, (key, value)) in (0u32..).zip(&transaction.writes) {
-        match value {
+        let former = match value {
             Some(value) => {
                 let mut stored = revision.to_le_bytes().to_vec();
                 stored.extend_from_slice(value);
-                data.insert(key.as_str(), stored.as_slice()).map_err(storage)?;
+                data.insert(key.as_str(), stored.as_slice()).map_err(storage)?
             }
-            None => {
-                data.remove(key.as_str()).map_err(storage)?;
-            }
-        }
+            None => data.remove(key.as_str()).map_err(storage)?,
+        };
         let bytes = value.as_ref().map_or(&[][..], |v| v.as_slice());
+        if former.is_some_and(|former| former.value().get(8..) != Some(bytes)) {
+            meta.insert(purge::mark_of(key).as_str(), revision).map_err(storage)?;
+        }
         history.insert((revision, position), (key.as_str(), value.is_some(), bytes)).map_err(storage)?;
     }
     if let Some(compacted) = revision.checked_sub(history_max).filter(|c| *c > 0) {

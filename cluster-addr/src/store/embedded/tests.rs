@@ -106,3 +106,29 @@ fn suspension_rejects_writes_and_seal_rejects_everything() {
     assert_eq!(runtime.block_on(backend.transact(&put("a", b"2"))), Err(moved.clone()));
     assert_eq!(runtime.block_on(backend.watch("", 0)).map(|_| ()), Err(moved));
 }
+
+#[test]
+fn a_purge_removes_former_values_from_the_file_and_keeps_the_rest() {
+    let (dir, backend) = backend();
+    let path = dir.path().join("store.redb");
+    let is_in_file = |value: &[u8]| std::fs::read(&path).unwrap().windows(value.len()).any(|bytes| bytes == value);
+    for (key, value) in [("secret/a", "deleted"), ("secret/b", "replaced"), ("secret/b", "current"), ("other", "kept")]
+    {
+        backend.write(&put(key, value.as_bytes())).unwrap();
+    }
+    backend.write(&Transaction::default().delete("secret/a")).unwrap();
+    let (before, mut open_watch) = (backend.read_all(""), backend.subscribe("", 5).unwrap());
+    assert!(is_in_file(b"deleted"));
+    assert_eq!(
+        [backend.purge(&["other/"]), backend.purge(&["secret/"]), backend.purge(&["secret/"])],
+        [Ok(false), Ok(true), Ok(false)]
+    );
+    assert!(!is_in_file(b"deleted") && !is_in_file(b"replaced"));
+    assert_eq!(backend.read_all(""), before);
+
+    assert_eq!(backend.write(&put("other", b"later")), Ok(Outcome::Done(6)));
+    assert_eq!(open_watch.0.try_recv().unwrap().revision, 6);
+    drop(backend);
+    let mut resumed = Embedded::open(&path).unwrap().subscribe("", 0).unwrap();
+    assert_eq!(Vec::from_iter(std::iter::from_fn(|| resumed.0.try_recv().ok()).map(|it| it.revision)), [3, 4, 5, 6]);
+}

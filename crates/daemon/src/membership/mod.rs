@@ -12,6 +12,7 @@
 //! | [`addresses`] | `migd addr` and `migd node forget` |
 //! | [`backup`] | backs up the store, and restores a cluster from it |
 //! | [`backup_source`], [`backup_keeper`] | the two sides of the embedded store's automatic backup |
+//! | [`purge`] | removes former jobs' secrets from the embedded store's file |
 //! | [`takeover`] | serves the store from that backup |
 
 pub mod addresses;
@@ -26,5 +27,6 @@ pub mod heartbeat;
 pub mod join;
 pub mod key_sync;
 pub mod node_list;
+pub mod purge;
 pub mod schedule;
 pub mod takeover;

@@ -3,7 +3,7 @@
 //! The stream continues across migrations. After a daemon restart, the command reattaches at its last offset. Its
 //! receipts make the job's log keep what it has yet to print. If output is missing all the same, the command fails.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use tokio::sync::mpsc;
 
+use super::environment;
 use super::printer::Printer;
 use crate::cli::Target;
 use crate::cli::arguments::RunArgs;
@@ -25,10 +26,6 @@ use api::{
 
 /// Bytes of standard input that may be sent before the job's shim has accepted them.
 const WINDOW: u64 = 256 << 10;
-/// Variables that configure migd itself and are not passed to the job.
-const OWN_VARIABLES: [&str; 4] = ["MIGD_SOCKET", "MIGD_NODE", "MIGD_LOG", "MIGD_LAB"];
-/// Variables that describe the user account. With `--user`, the job's node sets them.
-const ACCOUNT_VARIABLES: [&str; 4] = ["HOME", "USER", "LOGNAME", "SHELL"];
 
 /// `migd run`.
 pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
@@ -43,16 +40,15 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     };
     let notify = args.notify.then(|| ("NOTIFY_SOCKET".to_owned(), Some(api::upgrade::NOTIFY_SOCKET.to_owned())));
     let is_container = args.container.choice.is_given();
-    let is_inherited = |key: &str| {
-        !(is_container || OWN_VARIABLES.contains(&key) || args.user.is_some() && ACCOUNT_VARIABLES.contains(&key))
-    };
+    let inherited =
+        if is_container { Vec::new() } else { environment::inherited(args.preserve_env, args.user.is_some())? };
     let mut overrides = ContainerOptions::default();
     overrides.workdir = args.workdir.as_ref().map(|directory| directory.display().to_string());
     (overrides.stop_signal, overrides.health) = (args.lifecycle.stop_signal, args.health.to_options());
     let request = RunRequest {
         name: args.name,
         argv: args.argv,
-        env: environment(&args.env_file, args.env.into_iter().chain(notify).collect(), is_inherited)?,
+        env: environment::build(inherited, &args.env_file, args.env.into_iter().chain(notify))?,
         cwd: if is_container { "/".to_owned() } else { cwd(args.workdir)? },
         node,
         address: args.address,
@@ -115,40 +111,6 @@ pub async fn attach(target: &Target, args: AttachArgs) -> anyhow::Result<ExitCod
     let client = target.client()?;
     let console = attach::describe(&client, args.job).await?;
     Session::new(client, &console, ReaderId(random_id()?)).interact(&console, !args.no_stdin).await
-}
-
-/// Builds the job's environment from the inherited part of this process's, then the files, then the options; later
-/// values win.
-fn environment(
-    files: &[PathBuf],
-    options: Vec<(String, Option<String>)>,
-    is_inherited: impl Fn(&str) -> bool,
-) -> anyhow::Result<Vec<(String, String)>> {
-    let mut own = BTreeMap::new();
-    for (key, value) in std::env::vars_os() {
-        let text = (key.clone().into_string(), value.into_string());
-        let (Ok(key), Ok(value)) = text else {
-            let key = key.to_string_lossy();
-            anyhow::bail!(
-                "the environment variable {key} is not UTF-8; unset it for the job: env -u {key} migd run ..."
-            );
-        };
-        own.insert(key, value);
-    }
-    let mut variables: BTreeMap<_, _> =
-        own.iter().filter(|(key, _)| is_inherited(key)).map(|(key, value)| (key.clone(), value.clone())).collect();
-    let mut settings = Vec::new();
-    for file in files {
-        settings.extend(crate::cli::shared::env_file::read(file)?);
-    }
-    settings.extend(options);
-    for (key, value) in settings {
-        // As in Docker, a NAME without a value is skipped if it is unset in this process.
-        if let Some(value) = value.or_else(|| own.get(&key).cloned()) {
-            variables.insert(key, value);
-        }
-    }
-    Ok(variables.into_iter().collect())
 }
 
 fn cwd(workdir: Option<PathBuf>) -> anyhow::Result<String> {

@@ -2,6 +2,7 @@
 
 pub mod container;
 pub mod docker_options;
+mod environment;
 pub mod foreground;
 pub mod health;
 pub mod kill;

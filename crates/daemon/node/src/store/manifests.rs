@@ -366,8 +366,11 @@ pub(crate) fn reason_key(id: &JobId) -> String {
     format!("{REASONS}{id}")
 }
 
+/// The directory of the keys of the jobs' definitions.
+pub const DEFINITIONS: &str = "definition/";
+
 pub fn definition_key(id: &JobId) -> String {
-    format!("definition/{id}")
+    format!("{DEFINITIONS}{id}")
 }
 
 #[cfg(test)]
