@@ -79,10 +79,10 @@ async fn run_until_signal(
     store: StoreSlot,
 ) -> anyhow::Result<()> {
     let name = args.name.unwrap_or_else(host_name);
-    let enrollment = match (args.token, args.secured) {
-        (Some(token), _) => Enrollment::Token(token),
-        (None, true) => Enrollment::NewCa,
-        (None, false) => Enrollment::Open,
+    let enrollment = match (args.token, args.open) {
+        (Some(token), _) if args.join.is_some() => Enrollment::Token(token),
+        (_, false) => Enrollment::NewCa,
+        (_, true) => Enrollment::Open,
     };
     let mode = match (args.join, args.create) {
         (Some(through), _) => JoinMode::Join(through),
@@ -251,7 +251,12 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
             prefixes.iter().try_for_each(|prefix| conflicts::check_prefix(*prefix, &uplinks))?;
         }
         match (&enrollment, &mode) {
-            (Enrollment::NewCa, JoinMode::Create { .. }) => enroll::create_ca(paths.root(), &name)?,
+            // A restored store keeps its state: it came with a CA, or its cluster is open.
+            (Enrollment::NewCa, JoinMode::Create { .. })
+                if enroll::has_ca(paths.root())? || !join::has_cluster(&paths, etcd.as_ref()).await? =>
+            {
+                enroll::create_ca(paths.root(), &name)?;
+            }
             (Enrollment::Token(token), JoinMode::Join(through)) => {
                 enroll::join_with_token(*through, &name, token, paths.root()).await?;
             }

@@ -417,7 +417,9 @@ impl Lab {
         }
         let booted = self.booted(node)?;
         let hook = (self.network == Network::Cloud).then(|| cloud::entry_hook(&self.binary, &self.names));
-        let daemon = nodes::Daemon::start(&self.binary, &self.names, &self.layout, index, booted.as_ref(), hook)?;
+        let is_open = index == 0 && !identity.exists();
+        let daemon =
+            nodes::Daemon::start(&self.binary, &self.names, &self.layout, index, booted.as_ref(), hook, is_open)?;
         self.daemons.push(daemon);
         let daemon = self.daemons.last_mut().expect("just pushed");
         nodes::wait_until_ready(daemon, &self.names)

@@ -62,6 +62,7 @@ impl Daemon {
         index: usize,
         booted: Option<&Booted>,
         entry_hook: Option<String>,
+        is_open: bool,
     ) -> anyhow::Result<Daemon> {
         let member = &layout.nodes[index];
         let state = names.state(&member.name);
@@ -91,6 +92,8 @@ impl Daemon {
                 .arg("--prefix")
                 .arg(layout.prefix6.to_string()),
         };
+        // Earlier releases would reject the option --open.
+        command.envs(is_open.then_some(("MIGD_OPEN_CLUSTER", "true")));
         if let Some(url) = layout.store_url() {
             command.arg("--directory").arg(url);
         }

@@ -50,6 +50,28 @@ fn the_daemon_waits_for_its_address_and_ignores_dockers() {
 }
 
 #[test]
+fn a_new_cluster_is_secured_unless_it_is_open_and_an_existing_one_keeps_its_state() {
+    let script = r#"
+        ip link set lo up
+        ask() { $migd --socket $dir/run/control.sock "$@"; }
+        state() {
+            $migd daemon --config $dir/migd.toml "$@" 2>> $dir/log &
+            until ask addr ls > /dev/null 2>&1; do kill -0 $! || { cat $dir/log; exit 1; }; sleep 0.02; done
+            if ask cluster token > /dev/null 2>&1; then echo secured; else echo open; fi
+            ask cluster backup - > $dir/backup 2> /dev/null
+            kill $!; wait
+        }
+        restore() { rm -r $dir/state; $migd cluster restore $dir/backup --state $dir/state > /dev/null 2>&1; }
+        state; state --open; restore; state; rm -r $dir/state
+        state --create --open; state; state --secured; restore; state --create; rm -r $dir/state
+        state --create; rm -r $dir/state
+        echo 'open = true' >> $dir/migd.toml; state"#;
+    let (status, said) = configured("name = 'a'\ncreate = true\nlisten = '127.0.0.1'", script);
+    let expected = "secured secured secured open open open open secured open ";
+    assert_eq!((status, said.replace('\n', " ").as_str()), (Some(0), expected));
+}
+
+#[test]
 fn the_descriptor_limit_is_raised_and_its_exhaustion_is_reported() {
     let fixture = Setup::default().script("ulimit -Sn 1024").up();
     let daemon = fixture.daemon("A");

@@ -52,16 +52,20 @@ pub struct Args {
     /// --config: the interface that has the --listen address]
     #[arg(long = "uplink", value_name = "INTERFACE", value_delimiter = ',')]
     pub uplinks: Vec<String>,
-    /// Create a cluster and serve its store from this node. After a restart, continue with the same cluster
+    /// Create a secured cluster and serve its store from this node. After a restart, continue with the same cluster
     #[arg(long, conflicts_with = "join")]
     pub create: bool,
     /// Join the cluster of the node at this address; the port defaults to 7070
     #[arg(long, value_name = "IP:PORT", value_parser = parse_listen, required_unless_present = "create")]
     pub join: Option<SocketAddr>,
     /// With --create: encrypt traffic between nodes, and admit only machines that have a join token from `migd cluster
-    /// token`. Has no effect on an existing cluster; use `migd cluster secure` for that [default: off]
+    /// token`. Has no effect on an existing cluster; use `migd cluster secure` for that [default: on, unless --open]
     #[arg(long)]
     pub secured: bool,
+    /// With --create: admit every machine that connects, and don't encrypt traffic between nodes. Any such machine has
+    /// root access to all nodes. Has no effect on an existing cluster
+    #[arg(long, env = "MIGD_OPEN_CLUSTER", conflicts_with = "secured")]
+    pub open: bool,
     /// With --join: the join token from `migd cluster token`. Needed only at the first start
     #[arg(long, value_name = "TOKEN")]
     pub token: Option<Token>,

@@ -182,7 +182,10 @@ impl Configuration {
             detected("replicas", vec![self.single("replicas").unwrap_or_else(|| REPLICAS.into())]),
         ];
         settings.extend(
-            self.settings.iter().filter(|setting| !["create", "join", "secured"].contains(&&*setting.key)).cloned(),
+            self.settings
+                .iter()
+                .filter(|setting| !["create", "join", "secured", "open"].contains(&&*setting.key))
+                .cloned(),
         );
         for Setting { key, values, .. } in settings {
             let assigned = format!("--{key}=");
@@ -243,6 +246,10 @@ fn cluster_options(settings: &[Setting]) -> Vec<String> {
             mode.extend(values(key).map(|value| format!("--{key}={value}")));
         }
         mode.extend(values("secured").map(|_| "--secured".to_owned()));
+        let is_unsecured = settings.iter().any(|setting| setting.key == "secured" && setting.values.is_empty());
+        if is_unsecured || values("open").next().is_some() {
+            mode.push("--open".to_owned());
+        }
     }
     mode
 }

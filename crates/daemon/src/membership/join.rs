@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use cluster_addr::records::CLUSTER_KEY;
-use cluster_addr::store::etcd::EtcdLocation;
+use cluster_addr::store::etcd::{Etcd, EtcdLocation};
 use cluster_addr::{Cluster, ClusterError, ClusterRecord, ClusterStore, Embedded, JobRecord, NodeRecord, StoreError};
 use daemon_cluster::network::gateway;
 use daemon_cluster::pki::renew;
@@ -139,6 +139,28 @@ pub async fn join(node: &Arc<MembershipContext>, mode: JoinMode, etcd: Option<Et
     drop(save_cluster_file(node, &node.store.cluster()?.record()));
     node.store.set_failure(None);
     Ok(())
+}
+
+/// Whether the store that `--create` would use holds a cluster already.
+///
+/// # Errors
+/// If the store can't be read.
+pub async fn has_cluster(paths: &StatePaths, etcd: Option<&EtcdLocation>) -> anyhow::Result<bool> {
+    let path = paths.store_file();
+    let found = match etcd {
+        _ if path.exists() => {
+            let store =
+                Embedded::open(&path).with_context(|| format!("can't open the cluster store {}", path.display()))?;
+            store.get(CLUSTER_KEY).await
+        }
+        Some(etcd) if etcd.nodes().is_none() => Etcd::connect(etcd.clone()).await?.get(CLUSTER_KEY).await,
+        // Only an existing cluster has replicas.
+        replicated => return Ok(replicated.is_some()),
+    };
+    match found {
+        Err(StoreError::Moved(_)) => Ok(true),
+        found => Ok(found?.is_some()),
+    }
 }
 
 /// Repeats a step of the join while the store is unavailable. The daemon serves its jobs meanwhile.

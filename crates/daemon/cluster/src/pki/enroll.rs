@@ -32,10 +32,18 @@ pub enum Enrollment {
     /// No certificate is requested: the cluster is unsecured, or the machine already has one.
     #[default]
     Open,
-    /// The machine creates the CA of a new cluster.
+    /// The machine creates a CA, if it creates a new cluster.
     NewCa,
     /// The machine presents a join token.
     Token(Token),
+}
+
+/// Whether the state directory has the key of a CA.
+///
+/// # Errors
+/// If its file is unreadable.
+pub fn has_ca(state: &Path) -> anyhow::Result<bool> {
+    Ok(CertificateAuthority::load(&state.join(IDENTITY_DIR))?.is_some())
 }
 
 /// Creates a cluster's CA and issues this node's certificate. Existing files are kept.
