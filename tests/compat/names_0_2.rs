@@ -92,7 +92,7 @@ names!(cluster_addr::records::{
 names!(codec::{Error, from_slice, is_packed, to_vec});
 names!(codec::plain::{from_readable_slice, from_slice, keep_unknown});
 names!(daemon::{
-    Args, CHOICE, Firewall, greet, has_certificate, host_name, join_with_token, main, parse_size, PEER_PORT, Reach,
+    Args, CHOICE, greet, has_certificate, host_name, join_with_token, main, parse_size, PEER_PORT, Reach,
     Remembered, restore, retire,
 });
 names!(daemon::configuration::{choose, Configuration, expand, FILE});

@@ -4,6 +4,7 @@
 //! - [`paths`] and [`lab_paths`]: the layout of a daemon's state directory and of a lab's.
 //! - [`durable`]: writes state files so that they survive a power failure.
 //! - [`reserve`]: disk space for state files when the disk is full.
+//! - [`firewall`]: the probes with which shims test a node's firewall.
 //! - [`gateway`]: the addresses of a node's gateway.
 //! - [`job_log`]: the log file of a job's output.
 //! - [`CpuBaseline`]: restricts the CPU features that a job uses.
@@ -19,6 +20,7 @@ pub mod cgroups;
 mod compat;
 mod cpu_baseline;
 pub mod durable;
+pub mod firewall;
 pub mod gateway;
 pub mod job_log;
 pub mod json;

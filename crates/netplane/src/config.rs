@@ -27,6 +27,8 @@ pub struct NetConfig {
     pub multicast: Vec<MulticastSocket>,
     /// The node and device that are named in packet captures.
     pub site: CaptureSite,
+    /// The job's user and group ID, for the rules of the node's firewall that match a socket's owner.
+    pub owner: (u32, u32),
 }
 
 impl Default for NetConfig {
@@ -39,6 +41,7 @@ impl Default for NetConfig {
             eth0: None,
             multicast: Vec::new(),
             site: CaptureSite::default(),
+            owner: (0, 0),
         }
     }
 }

@@ -22,6 +22,8 @@ CONSTANT u32 device;
 CONSTANT __be16 mac_prefix;
 CONSTANT __be32 own_number;
 CONSTANT u16 first_translated_port;
+CONSTANT u64 probe_prefix;
+CONSTANT u32 probe_offset;
 CONSTANT bool translates, requires_mark, exits_through_node;
 
 NETWORKS(gateway);    // its own addresses
@@ -91,6 +93,14 @@ INLINE bool is_for_socket(struct __sk_buff *skb, const struct packet *packet, co
     return true;
 }
 
+// A firewall probe (host::firewall) must reach the node's input chains, whatever its port.
+INLINE bool is_probe(struct __sk_buff *skb, const struct packet *packet)
+{
+    u64 prefix;
+    return packet->transport_len < 2 * probe_offset && load(skb, packet->transport_offset + probe_offset, &prefix) &&
+           prefix == probe_prefix;
+}
+
 // Divides the packets to the node's addresses. Those without a port go to both receivers.
 INLINE enum receiver receiver_by_port(struct __sk_buff *skb, struct packet *packet)
 {
@@ -100,7 +110,7 @@ INLINE enum receiver receiver_by_port(struct __sk_buff *skb, struct packet *pack
     if (packet->protocol != IPPROTO_TCP && packet->protocol != IPPROTO_UDP)
         return is_icmp_error_or_reply(skb, packet) ? BOTH : NODE;
     struct udphdr ports;
-    if (!load(skb, packet->transport_offset, &ports))
+    if (!load(skb, packet->transport_offset, &ports) || is_probe(skb, packet))
         return NODE;
     struct port port = {is_ipv4(packet), packet->protocol, bpf_ntohs(ports.dest)};
     if (bpf_map_lookup_elem(&published, &port))

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`links`] | a job's TUN device, its routes, and address announcements |
 //! | [`bypass`] | eBPF programs that redirect jobs' packets past the node's firewall |
+//! | [`inheritance`] | lets shims test which connections the node's firewall allows its own programs |
 //! | [`shadowing`] | tests whether other programs' filters keep those from running |
 //! | [`gateway`] | translates outgoing connections and published ports |
 //! | [`node_settings`] | applies and reverts the sysctls for forwarding |
@@ -13,6 +14,7 @@ pub mod bypass;
 #[doc(hidden)]
 mod compat;
 pub mod gateway;
+pub mod inheritance;
 pub mod links;
 mod metrics;
 pub mod node_settings;

@@ -188,7 +188,8 @@ pub struct RunArgs {
     /// Publish a port of the job on every node, such as 8080:80, 53/udp, 8000-8010 or 127.0.0.1:5432:5432 (repeatable)
     #[arg(short, long, value_name = "[[IP:]NODE_PORT:]PORT[/udp]")]
     pub publish: Vec<api::PublishedPort>,
-    /// Admit only these clients, and the cluster's nodes, to this port of the job or to all (repeatable)
+    /// Admit only these clients, and the cluster's nodes, to this port of the job or to all, regardless of the node's
+    /// firewall (repeatable)
     #[arg(long, value_name = "CIDR[:PORT]")]
     pub allow: Vec<api::AllowRule>,
     // Before `restart`, because that field takes the option's value out of the matches.

@@ -110,6 +110,7 @@ fn clients_on_a_node_and_in_its_containers_keep_their_connections() {
     let fixture = Fixture::new();
     harden(&fixture, "A", WITH_CONTAINERS);
     harden(&fixture, "B", STATEFUL);
+    nft(&fixture, "A", "add rule ip filter INPUT iifname eth0 ip saddr != 10.77.0.0/16 tcp dport 6379 accept");
     let container = add_container(&fixture, "A");
     set(&fixture, "A", "ipv4/ip_forward", "1");
     let server = fixture.serve_redis();

@@ -7,6 +7,7 @@ mod datagrams;
 mod firewall;
 mod gateways;
 mod home_sockets;
+mod inherited_firewall;
 mod keepalive;
 mod names;
 mod net_threads;

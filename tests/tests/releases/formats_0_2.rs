@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 
 use api::{Exit, JobState};
 use clap::Parser;
-use daemon::{Args, Firewall, Reach, configuration};
+use daemon::{Args, FirewallMode, Reach, configuration};
 use serde_json::Value;
 use tests::Fixture;
 use tests::cli::succeeds;
@@ -153,7 +153,7 @@ fn every_key_of_the_configuration_keeps_its_meaning() {
     assert_eq!((first.state, first.control), ("/var/lib/migd/A".into(), Some("/run/migd/A/control.sock".into())));
     assert_eq!((first.create, first.secured, first.join), (true, true, None));
     assert_eq!(words(first.prefixes), "10.77.0.0/16 fd77::/64");
-    assert_eq!((first.firewall, first.reach, first.replicas), (Firewall::Respect, Reach::Auto, 1));
+    assert_eq!((first.firewall, first.reach, first.replicas), (Some(FirewallMode::Respect), Reach::Auto, 1));
     assert_eq!((words(first.cpu_baseline), words(first.entry)), ("x86-64-v2".into(), "10.99.0.0/24".into()));
     assert_eq!((first.memory_max, words([first.log])), (512 << 20, "debug".into()));
 

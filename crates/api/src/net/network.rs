@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fmt, fs, io};
 
+use host::firewall::Filtering;
 use host::gateway::GatewayId;
 use host::paths::JobPaths;
 use ipnet::IpNet;
@@ -67,7 +68,7 @@ pub struct AllowRule {
 pub struct NetworkRules {
     /// The published ports.
     pub publish: Vec<PublishedPort>,
-    /// The clients that may reach the job, besides the cluster's nodes. If empty, all may.
+    /// The clients that may reach the job, besides the cluster's nodes. If empty, the node's firewall decides.
     pub allow: Vec<AllowRule>,
     /// Further restrictions, in both directions.
     #[serde(skip_serializing_if = "NetworkPolicy::is_open")]
@@ -134,6 +135,10 @@ pub struct GatewayView {
     /// The node's service table, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub services: Option<ServiceTable>,
+    /// The prefixes of the jobs' addresses.
+    pub jobs: Vec<IpNet>,
+    /// The part of the node's firewall that applies to its jobs.
+    pub firewall: Filtering,
 }
 
 impl GatewayView {

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use api::CpuBaseline;
 use cluster_addr::store::etcd::EtcdLocation;
 use daemon_cluster::network::options::NodeOptions;
+use daemon_node::machine::inherited_firewall::FirewallMode;
 use daemon_node::topology::Reach;
 use host::units::parse_size;
 use identity::token::Token;
 use ipnet::IpNet;
-use node_net::node_settings::Firewall;
 use tracing::level_filters::LevelFilter;
 
 use super::limits::LimitArgs;
@@ -77,10 +77,11 @@ pub struct Args {
     /// and etcd (Debian package etcd-server) on those nodes. With --config the default is 3
     #[arg(long, value_name = "N", default_value = "1", value_parser = parse_replicas)]
     pub replicas: u8,
-    /// Whether the node's firewall filters job traffic. `bypass` redirects the packets with eBPF before netfilter sees
-    /// them. `respect` uses normal kernel forwarding, so the firewall rules must accept them
-    #[arg(long, value_name = "MODE", default_value_t)]
-    pub firewall: Firewall,
+    /// How the node's firewall applies to jobs. `inherit` allows a job the connections that the node's own programs
+    /// could have. `bypass` ignores the firewall. `respect` uses kernel forwarding, so the forward chains must accept the
+    /// packets [default: inherit; bypass in a cluster that was created before release 0.6]
+    #[arg(long, value_name = "MODE")]
+    pub firewall: Option<FirewallMode>,
     /// Number of threads that serve a job's TCP connections, unless `migd run --net-threads` sets it: N, a range such as
     /// 1-4 within which it follows the load, or `auto` for up to one thread per two CPUs
     #[arg(long, value_name = "N", default_value_t)]

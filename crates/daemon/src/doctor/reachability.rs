@@ -132,7 +132,7 @@ fn gateway_findings(node: &NetworkContext) -> Vec<Finding> {
     if let Some(filters) = node.machine.shadowing_filters() {
         findings.push(Finding::new(
             format!("other programs keep migd's eBPF programs on node {name} from running ({filters})"),
-            "the node's firewall applies to jobs, their outgoing connections are not translated, and published ports are relayed",
+            "the node's forward chains apply to jobs, their outgoing connections are not translated, and published ports are relayed",
             "to accept that, set firewall = \"respect\" in /etc/migd/migd.toml; otherwise remove those programs. Then: systemctl restart migd",
         ));
     }

@@ -295,11 +295,11 @@ async fn create(
     if !exists && !prefixes.iter().any(|net| net.addr().is_ipv6()) {
         prefixes.push(local_prefix(bytes));
     }
-    let cluster = Cluster::create(backend, id, &prefixes, own_record(node)).await?;
+    // The settings come first, so that a crash can't leave a new cluster with those of an earlier release.
     if !exists {
-        gateway::records::set_nat(&*node.store.client(), node.network.reach() != Reach::Routed).await?;
+        gateway::records::initialize(&*node.store.client(), node.network.reach() != Reach::Routed).await?;
     }
-    Ok(cluster)
+    Ok(Cluster::create(backend, id, &prefixes, own_record(node)).await?)
 }
 
 /// A prefix of unique local addresses (RFC 4193 section 3.1): 40 random bits after fd00::/8, and subnet 0.

@@ -56,8 +56,9 @@ pub(crate) struct FlowsImage {
     /// Whether `udp_clients` is complete.
     knows_clients: bool,
     policy_flows: Vec<(FlowKey, ())>,
-    /// It is here because it also has to follow the sockets from their home node.
+    /// These are here because they also have to follow the sockets from their home node.
     pub(super) services: ServicesImage,
+    pub(super) firewall_flows: Vec<(FlowKey, ())>,
 }
 
 impl FlowsImage {
@@ -87,7 +88,16 @@ pub(super) struct Flows {
 
 impl Flows {
     pub(super) fn thaw(image: FlowsImage, now: Instant) -> Flows {
-        let FlowsImage { tcp, udp, udp_clients, udp_servers, knows_clients, policy_flows, services: _ } = image;
+        let FlowsImage {
+            tcp,
+            udp,
+            udp_clients,
+            udp_servers,
+            knows_clients,
+            policy_flows,
+            services: _,
+            firewall_flows: _,
+        } = image;
         Flows {
             knows_clients_from: knows_clients.then_some(now),
             sweep_at: SWEEP_MIN.max(tcp.len()),
@@ -100,7 +110,12 @@ impl Flows {
         }
     }
 
-    pub(super) fn freeze(&mut self, services: ServicesImage, now: Instant) -> FlowsImage {
+    pub(super) fn freeze(
+        &mut self,
+        services: ServicesImage,
+        firewall_flows: Vec<(FlowKey, ())>,
+        now: Instant,
+    ) -> FlowsImage {
         let Flows { tcp, sweep_at: _, udp, udp_clients, knows_clients_from, udp_servers, policy_flows, fragmented: _ } =
             self;
         FlowsImage {
@@ -111,6 +126,7 @@ impl Flows {
             udp_servers: udp_servers.entries(now),
             policy_flows: policy_flows.entries(now),
             services,
+            firewall_flows,
         }
     }
 
@@ -211,6 +227,11 @@ impl Flows {
             // Without a SYN, these belong to no connection, and the stack rejects them.
             Kind::SynAck { .. } | Kind::Tcp | Kind::IcmpError | Kind::Icmp | Kind::LaterFragment => true,
         }
+    }
+
+    /// Whether an incoming datagram belongs to a flow that the job began through a gateway.
+    pub(super) fn is_translated_reply(&mut self, packet: &Packet, now: Instant) -> bool {
+        packet.kind == Kind::Udp && self.udp.get(packet.incoming_flow(), now).is_some()
     }
 
     /// Whether an outgoing packet may leave the job.

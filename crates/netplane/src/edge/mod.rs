@@ -5,13 +5,14 @@
 //! TUN device, and are checked against the job's access rules.
 //!
 //! ```text
-//! job  <->  services  <->  policy and access rules  <->  gateway  <->  node
+//! job  <->  services  <->  policy, access rules and the node's firewall  <->  gateway  <->  node
 //! ```
 //!
 //! Flows to virtual addresses are translated nearest to the job ([`services`], with [`endpoints`] and [`rewrite`]), so the
-//! policy and the gateways see their endpoints.
+//! policy, the [`firewall`] and the gateways see their endpoints.
 
 mod endpoints;
+mod firewall;
 mod flows;
 mod packet;
 mod recent;
@@ -31,6 +32,7 @@ use serde_bytes::ByteBuf;
 use sys::net::packet::OffloadSocket;
 use sys::net::tun::{self, ETHERNET_LEN, HEADER_LEN, Tun};
 
+use self::firewall::{Answer, Firewall};
 use self::flows::Flows;
 pub(crate) use self::flows::{FlowsImage, GatewayFlow};
 use self::packet::{FlowKey, Kind, Packet};
@@ -77,6 +79,7 @@ pub(crate) struct Edge {
     view: GatewayView,
     flows: Flows,
     services: Services,
+    firewall: Firewall,
     /// The first part of the last outgoing packet if that was rewritten, and otherwise empty.
     rewritten: Vec<u8>,
     /// Packets for the job, each after its virtio-net header: refusals, and its own through a service. No rule applies to them.
@@ -91,6 +94,7 @@ impl Edge {
             rules,
             view: GatewayView::default(),
             services: Services::thaw(std::mem::take(&mut flows.services), now),
+            firewall: Firewall::thaw(std::mem::take(&mut flows.firewall_flows), now),
             flows: Flows::thaw(flows, now),
             rewritten: Vec::new(),
             returned: returned.into_iter().map(ByteBuf::into_vec).collect(),
@@ -99,7 +103,8 @@ impl Edge {
     }
 
     pub(crate) fn freeze(&mut self, now: Instant) -> EdgeImage {
-        let (flows, returned) = (self.flows.freeze(self.services.freeze(now), now), self.returned.iter().cloned());
+        let flows = self.flows.freeze(self.services.freeze(now), self.firewall.freeze(now), now);
+        let returned = self.returned.iter().cloned();
         EdgeImage { rules: self.rules.clone(), flows, returned: returned.map(ByteBuf::from).collect() }
     }
 
@@ -107,6 +112,27 @@ impl Edge {
         self.flows.set_translating(view.translator.is_some(), now);
         self.services.set_table(view.services.clone());
         self.view = view;
+    }
+
+    /// Prepares to probe the node's firewall on behalf of this user and group, if the view requires it.
+    pub(crate) fn follow_firewall(&mut self, tun: &Tun, owner: (u32, u32)) {
+        self.firewall.follow(self.view.firewall, tun, owner);
+    }
+
+    /// When [`Edge::release_held`] has work.
+    pub(crate) fn due(&self) -> Option<Instant> {
+        self.firewall.due()
+    }
+
+    /// Moves the packets that the node's firewall has accepted meanwhile to `returned`. Returns whether more packets
+    /// arrived than could be held.
+    pub(crate) fn release_held(&mut self, now: Instant) -> bool {
+        for mut bytes in self.firewall.poll_accepted(now) {
+            if self.receive(&mut bytes, || now) {
+                self.returned.push_back(bytes);
+            }
+        }
+        self.firewall.take_overflow()
     }
 
     pub(crate) fn view(&self) -> &GatewayView {
@@ -130,27 +156,48 @@ impl Edge {
 
     /// Whether some incoming SYNs are dropped.
     pub(crate) fn checks_incoming_syns(&self) -> bool {
-        !self.rules.allow.is_empty() || self.rules.policy.ingress.is_some()
+        !self.rules.allow.is_empty() || self.rules.policy.ingress.is_some() || self.view.firewall.incoming
+    }
+
+    /// Whether incoming SYNs depend on more than the job's `--allow` rules.
+    pub(crate) fn judges_syns_itself(&self) -> bool {
+        self.rules.policy.ingress.is_some() || (self.view.firewall.incoming && self.rules.allow.is_empty())
     }
 
     /// Whether some outgoing SYNs are rewritten or dropped.
     pub(crate) fn checks_outgoing_syns(&self) -> bool {
-        self.services.is_active() || self.rules.policy.egress.is_some()
+        self.services.is_active() || self.rules.policy.egress.is_some() || self.view.firewall.outgoing
     }
 
     /// Whether an incoming packet may reach the job.
     pub(crate) fn admits(&mut self, packet: &[u8], now: impl FnOnce() -> Instant) -> bool {
+        self.judge(packet, now) == Answer::Accepted
+    }
+
+    fn judge(&mut self, packet: &[u8], now: impl FnOnce() -> Instant) -> Answer {
         let is_open = !self.checks_incoming_syns();
-        if is_open && (packet::is_tcp(packet) || self.view.gateways.is_empty() && self.rules.policy.is_open()) {
-            return true;
+        let records_flows =
+            !self.view.gateways.is_empty() || !self.rules.policy.is_open() || self.view.firewall.outgoing;
+        if is_open && (packet::is_tcp(packet) || !records_flows) {
+            return Answer::Accepted;
         }
-        Packet::parse(packet).map_or(is_open, |packet| self.flows.admit(&packet, &self.view, &self.rules, now()))
+        let Some(packet) = Packet::parse(packet) else { return Answer::of(is_open) };
+        let now = now();
+        let is_reply = self.view.firewall.incoming && self.flows.is_translated_reply(&packet, now);
+        match self.firewall.admit(&packet, is_reply, &self.view, &self.rules, now) {
+            Answer::Accepted => Answer::of(self.flows.admit(&packet, &self.view, &self.rules, now)),
+            other => other,
+        }
     }
 
     /// Like [`Edge::admits`] for a packet after its virtio-net header. One from an endpoint gets its service's address.
     pub(crate) fn receive(&mut self, bytes: &mut [u8], now: impl Fn() -> Instant) -> bool {
         let Some((header, bytes)) = bytes.split_first_chunk_mut() else { return false };
-        let is_admitted = self.admits(bytes, &now);
+        let answer = self.judge(bytes, &now);
+        if let Answer::Pending(probe) = answer {
+            self.firewall.hold(probe, [&header[..], bytes].concat(), now());
+        }
+        let is_admitted = answer == Answer::Accepted;
         if is_admitted && self.services.is_active() {
             self.rewrite_incoming(header, bytes, now());
         }
@@ -210,11 +257,12 @@ impl Edge {
     fn prepare(&mut self, header: &[u8; HEADER_LEN], parts: [&[u8]; 3], now: Instant) -> Exit {
         self.rewritten.clear();
         let has_gateways = !self.view.gateways.is_empty() || self.flows.has_tcp();
-        if !has_gateways && self.rules.is_empty() && !self.services.is_active() {
+        if !has_gateways && self.rules.is_empty() && !self.services.is_active() && !self.view.firewall.is_active() {
             return Exit::Node(None);
         }
         let Some(mut packet) = Packet::parse(parts[0]) else {
-            return if self.rules.policy.egress.is_none() { Exit::Node(None) } else { Exit::Nowhere };
+            let is_open = self.rules.policy.egress.is_none() && !self.view.firewall.outgoing;
+            return if is_open { Exit::Node(None) } else { Exit::Nowhere };
         };
         match self.rewrite_outgoing(header, parts[0], &packet, now) {
             None | Some(Verdict::Unchanged) => self.rewritten.clear(),
@@ -224,15 +272,26 @@ impl Edge {
                 return Exit::Nowhere;
             }
             Some(Verdict::Refuse) if packet.kind == Kind::LaterFragment => return Exit::Nowhere,
-            Some(Verdict::Refuse) => {
-                self.returned.push_back([&[0; HEADER_LEN], &rewrite::refusal(parts[0], &packet)[..]].concat());
-                return Exit::Nowhere;
-            }
+            Some(Verdict::Refuse) => return self.refuse(parts[0]),
         }
         if !self.flows.may_leave(&packet, &self.rules.policy, now) {
             return Exit::Nowhere;
         }
-        Exit::Node(self.flows.route(&packet, &self.view, &self.rules, now))
+        match self.firewall.let_out(&packet, &self.view, now) {
+            Answer::Accepted => Exit::Node(self.flows.route(&packet, &self.view, &self.rules, now)),
+            Answer::Dropped => self.refuse(parts[0]),
+            Answer::Pending(probe) => {
+                self.firewall.hold(probe, Vec::new(), now);
+                Exit::Nowhere
+            }
+        }
+    }
+
+    /// Responds to the job's packet with a reset or an ICMP error.
+    fn refuse(&mut self, bytes: &[u8]) -> Exit {
+        let refusal = Packet::parse(bytes).map(|packet| rewrite::refusal(bytes, &packet));
+        self.returned.extend(refusal.map(|refusal| [&[0; HEADER_LEN], &refusal[..]].concat()));
+        Exit::Nowhere
     }
 
     /// Decides about a packet, and stores its first part if that changes. `None` if it is no concern of the services.

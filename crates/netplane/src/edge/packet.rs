@@ -6,7 +6,7 @@ use api::Transport;
 
 pub(super) const ICMP: u8 = 1;
 pub(super) const TCP: u8 = 6;
-const UDP: u8 = 17;
+pub(super) const UDP: u8 = 17;
 pub(super) const ICMPV6: u8 = 58;
 /// The length of an ICMP error before the packet that it quotes.
 pub(super) const ICMP_LEN: usize = 8;
@@ -28,6 +28,8 @@ pub(super) struct Packet {
     pub(super) source: SocketAddr,
     pub(super) destination: SocketAddr,
     pub(super) kind: Kind,
+    /// The IP protocol number.
+    pub(super) protocol: u8,
     /// The datagram's identification, if this is a fragment.
     pub(super) fragment: Option<u32>,
     /// The offset of the transport header.
@@ -137,6 +139,7 @@ impl Packet {
             source: (source, from).into(),
             destination: (destination, to).into(),
             kind,
+            protocol,
             fragment,
             transport_at: at,
         })

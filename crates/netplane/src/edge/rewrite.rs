@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use sys::net::tun::{Checksum, HEADER_LEN, Header};
 
-use super::packet::{ICMP, ICMP_LEN, ICMPV6, Kind, Packet, TCP};
+use super::packet::{ICMP, ICMP_LEN, ICMPV6, Kind, Packet, TCP, UDP};
 
 /// A refusal quotes at most this much of a datagram, so that it fits every MTU.
 const QUOTE_MAX: usize = 512;
@@ -51,18 +51,28 @@ pub(super) fn readdress_quote(bytes: &mut [u8], error: &Packet, quote: &Packet, 
 /// The packet that refuses a SYN or a datagram: a reset, or the ICMP error "port unreachable".
 pub(super) fn refusal(bytes: &[u8], packet: &Packet) -> Vec<u8> {
     let (from, to, is_v4) = (packet.destination, packet.source, packet.source.is_ipv4());
-    let (protocol, checksum_at, mut payload) = if let Kind::Syn { sequence } = packet.kind {
+    let (protocol, payload) = if let Kind::Syn { sequence } = packet.kind {
         let (ports, ack) = ([from.port(), to.port()].map(u16::to_be_bytes), sequence.wrapping_add(1).to_be_bytes());
-        (TCP, 16, [ports.as_flattened(), &[0; 4], &ack, &[0x50, RST_ACK], &[0; 6]].concat())
+        (TCP, [ports.as_flattened(), &[0; 4], &ack, &[0x50, RST_ACK], &[0; 6]].concat())
     } else {
         let (protocol, type_and_code) = if is_v4 { (ICMP, [3, 3]) } else { (ICMPV6, [1, 4]) };
-        (protocol, 2, [&type_and_code[..], &[0; 6], &bytes[..bytes.len().min(QUOTE_MAX)]].concat())
+        (protocol, [&type_and_code[..], &[0; 6], &bytes[..bytes.len().min(QUOTE_MAX)]].concat())
     };
-    let (addresses, len) = ([octets(from.ip()), octets(to.ip())].concat(), payload.len() as u16);
+    build(from.ip(), to.ip(), protocol, payload)
+}
+
+/// An IP packet with this payload, whose checksum field must be zero.
+pub(super) fn build(from: IpAddr, to: IpAddr, protocol: u8, mut payload: Vec<u8>) -> Vec<u8> {
+    let (addresses, len) = ([octets(from), octets(to)].concat(), payload.len() as u16);
     let pseudo_header = if protocol == ICMP { 0 } else { add(add(sum(&addresses), protocol.into()), len) };
     let checksum = !add(pseudo_header, sum(&payload));
-    payload[checksum_at..][..2].copy_from_slice(&checksum.to_be_bytes());
-    if !is_v4 {
+    match protocol {
+        TCP => payload[16..18].copy_from_slice(&checksum.to_be_bytes()),
+        UDP => payload[6..8].copy_from_slice(&if checksum == 0 { 0xffff } else { checksum }.to_be_bytes()),
+        ICMP | ICMPV6 => payload[2..4].copy_from_slice(&checksum.to_be_bytes()),
+        _ => {}
+    }
+    if from.is_ipv6() {
         return [&[0x60, 0, 0, 0][..], &len.to_be_bytes(), &[protocol, 64], &addresses, &payload].concat();
     }
     let start = [&[0x45, 0][..], &(20 + len).to_be_bytes(), &[0, 0, 0x40, 0, 64, protocol]].concat();

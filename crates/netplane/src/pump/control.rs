@@ -125,6 +125,7 @@ impl Pump {
                 Command::SetGateways(view) => {
                     self.workers.set_gateways(&view);
                     self.edge.set_view(view, self.clock.now());
+                    self.edge.follow_firewall(&self.tun, self.owner);
                     self.mirror_edge();
                 }
                 Command::SetThreads(setting) => self.workers.configure(setting),

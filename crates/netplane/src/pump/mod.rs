@@ -88,6 +88,8 @@ pub(crate) struct Pump {
     resumed_at: Option<Instant>,
     tun: Tun,
     edge: Edge,
+    /// See [`NetConfig::owner`].
+    owner: (u32, u32),
     forwarder: Option<Eth0Forwarder>,
     epoll: Rc<Epoll>,
     mailbox: Mailbox,
@@ -245,6 +247,7 @@ impl Pump {
             resumed_at: None,
             tun,
             edge: Edge::thaw(edge, clock.now()),
+            owner: config.owner,
             forwarder,
             epoll,
             mailbox,
@@ -411,6 +414,7 @@ impl Pump {
                 self.takeover.as_mut().is_some_and(|it| it.handle_call(seccomp, call))
             });
         }
+        self.is_flooded |= self.edge.release_held(now) && self.kernel.is_none();
         self.receive_returned();
         if self.tun_readable {
             self.receive_packets();
@@ -504,6 +508,7 @@ impl Pump {
             self.bridge.next_deadline(),
             self.flood_filter.due(),
             self.cookies.due(),
+            self.edge.due(),
             self.resolver.due(),
             self.workers.due(),
             self.memory_review.due,

@@ -188,10 +188,10 @@ impl Pump {
     }
 
     /// Lets eBPF programs respond to SYNs during a flood, unless a capture or a packet socket would miss those packets.
-    /// They don't know the ingress policy.
+    /// They know neither the ingress policy nor the node's firewall.
     pub(super) fn update_cookies(&mut self, now: Instant, is_observed: bool) {
-        if self.edge.rules.policy.ingress.is_some() {
-            return;
+        if self.edge.judges_syns_itself() {
+            return self.cookies.detach();
         }
         if let Some(stack) = self.bridge.stack.as_here()
             && !is_observed

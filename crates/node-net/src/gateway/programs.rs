@@ -4,6 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use host::firewall::{MARKER_AT, MARKER_PREFIX};
 use host::gateway::{GatewayId, MAC_PREFIX};
 use sys::bpf_loader;
 use sys::net::ebpf::{Address, Classifier, Loader};
@@ -53,6 +54,8 @@ impl Capture {
             .set("device", self.device)
             .set("mac_prefix", MAC_PREFIX)
             .set("first_translated_port", *TRANSLATED_PORTS.start())
+            .set("probe_prefix", MARKER_PREFIX)
+            .set("probe_offset", MARKER_AT)
             .set("translates", self.translates)
             .set("requires_mark", self.requires_mark)
             .networks("nodes", &self.nodes)

@@ -199,6 +199,7 @@ impl JobEnvironment {
             init_pid: Some(self.sandbox.init_pid().as_raw()),
             eth0: Some(self.eth0.try_clone()?),
             multicast: if shared.file.spec.isolation.multicast { self.links.multicast()? } else { Vec::new() },
+            owner: shared.file.spec.user.as_ref().map_or((0, 0), |user| (user.uid, user.gid)),
             site: CaptureSite { node: shared.file.node.name.clone(), device: self.links.device().to_string() },
         })
     }

@@ -1,14 +1,15 @@
 //! Packet sockets: for sending gratuitous ARP and neighbour advertisements, for sending with offloads, for exchanging
-//! selected frames, and for mapping a socket's ring.
+//! selected frames, and for mapping a socket's ring. Also a raw socket for IP packets.
 //!
 //! See packet(7). A [`PacketSocket`] receives nothing (protocol 0), so it costs nothing while it is open.
 
 use std::io::{self, IoSlice};
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use nix::sys::socket::{setsockopt, sockopt::ReceiveTimeout};
+use nix::sys::socket::{MsgFlags, SockaddrStorage, sendto, setsockopt, sockopt::ReceiveTimeout};
 use nix::sys::time::TimeVal;
 
 use crate::errno::{counted, owned};
@@ -96,6 +97,34 @@ impl OffloadSocket {
         message.msg_iovlen = parts.len();
         // SAFETY: the kernel only reads the address and the slices, which outlive the call.
         counted(unsafe { libc::sendmsg(self.socket.as_raw_fd(), &raw const message, 0) }).map(drop)
+    }
+}
+
+/// A raw socket that sends whole IP packets, and receives nothing.
+#[derive(Debug)]
+pub struct RawIpSocket(OwnedFd);
+
+impl RawIpSocket {
+    /// Opens a socket for IPv4 or IPv6 that netfilter's rules take for one of this user and group.
+    ///
+    /// The calling thread keeps them as its file system IDs, so it should be a helper thread.
+    ///
+    /// # Errors
+    /// As socket(2); EPERM without CAP_NET_RAW.
+    pub fn open_as(is_v4: bool, uid: u32, gid: u32) -> io::Result<RawIpSocket> {
+        nix::unistd::setfsgid(gid.into());
+        nix::unistd::setfsuid(uid.into());
+        let family = if is_v4 { libc::AF_INET } else { libc::AF_INET6 };
+        socket::socket(family, libc::SOCK_RAW | libc::SOCK_NONBLOCK, libc::IPPROTO_RAW).map(RawIpSocket)
+    }
+
+    /// Sends a packet whose destination is `to`.
+    ///
+    /// # Errors
+    /// As sendto(2); EPERM if netfilter drops the packet.
+    pub fn send(&self, packet: &[u8], to: IpAddr) -> io::Result<()> {
+        sendto(self.0.as_raw_fd(), packet, &SockaddrStorage::from(SocketAddr::new(to, 0)), MsgFlags::empty())?;
+        Ok(())
     }
 }
 

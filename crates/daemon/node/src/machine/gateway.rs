@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use api::{GatewayId, GatewayView, NodeAddress, Transport};
+use host::firewall::Filtering;
 use ipnet::IpNet;
 use node_net::gateway::{Gateway, GatewayRecord, GatewaySpec, Paths, PortForward};
 
@@ -27,6 +28,8 @@ pub struct GatewayNeeds {
     pub down: Vec<GatewayId>,
     /// See [`GatewaySpec::peers_mark`].
     pub peers_mark: Option<bool>,
+    /// Whether jobs inherit the firewall of a node that has no `--firewall` option.
+    pub inherits_firewall: bool,
 }
 
 /// The state of this node's gateway.
@@ -65,6 +68,7 @@ impl KernelGateway {
         spec: &GatewaySpec,
         paths: &Paths,
         nat: &NatOptions,
+        filtering: Filtering,
     ) -> io::Result<()> {
         let result = if needs.is_used || record.is_some() { self.gateway.apply(record, spec, paths) } else { Ok(()) };
         let peers = || spec.peers.iter().map(|(node, _)| node);
@@ -80,6 +84,8 @@ impl KernelGateway {
         view.destinations = inside.map(|network| (network, false)).chain(outside).collect();
         view.nodes.extend(paths.own_addresses());
         view.services.clone_from(&nat.services);
+        view.jobs.clone_from(&spec.jobs);
+        view.firewall = filtering;
         if record.is_some() {
             let id = self.gateway.id();
             view.gateways = peers().map(|node| GatewayId::of_node(node.peer.ip())).chain([id]).collect();
@@ -98,6 +104,16 @@ impl KernelGateway {
         }
         self.status = Some(GatewayStatus { view, failure: result.as_ref().err().map(ToString::to_string) });
         result
+    }
+
+    /// Changes only the firewall in the view that an earlier daemon wrote, while the rest is unknown.
+    pub(crate) fn set_filtering(&mut self, filtering: Filtering) -> io::Result<()> {
+        let mut view = GatewayView::read(self.file.parent().unwrap_or(&self.file))?;
+        if std::mem::replace(&mut view.firewall, filtering) != filtering {
+            write_json(&self.file, &view)?;
+            self.status = Some(GatewayStatus { view, failure: None });
+        }
+        Ok(())
     }
 
     /// Removes the shims' view, once the gateway is gone.

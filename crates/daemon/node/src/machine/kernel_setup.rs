@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use api::NodeAddress;
+use host::firewall::ProbeKey;
 use ipnet::IpNet;
 use node_net::bypass::{self, Network};
 use node_net::gateway::{self, GatewayRecord, GatewaySpec, Paths};
@@ -20,6 +21,7 @@ use sys::net::netlink::{Chain, ForwardingFilter, Link, Netfilter, Netlink, Polic
 use sys::net::receive_offload;
 
 use super::gateway::{GatewayNeeds, GatewayStatus, KernelGateway};
+use super::inherited_firewall::{FirewallMode, InheritedFirewall};
 use super::node_nat::{NatOptions, NodeNat};
 use super::node_routes::NodeRoutes;
 use crate::state_dir::write_json;
@@ -96,6 +98,7 @@ struct State {
     /// The filters of other programs that caused the fallback to `Respect`.
     shadowing_filters: Option<String>,
     gateway: KernelGateway,
+    inherited: InheritedFirewall,
 }
 
 /// The changes to undo. Saved as JSON.
@@ -122,11 +125,13 @@ struct UndoLog {
     /// The routes from jobs to the addresses of nodes behind the tunnel.
     node_routes: NodeRoutes,
     gateway: Option<GatewayRecord>,
+    /// The key of the firewall probes, while jobs inherit the node's firewall.
+    probe_key: Option<ProbeKey>,
 }
 
 impl NodeNetwork {
     /// Loads the saved state from `file`, if there is one from the current boot.
-    pub fn new(firewall: Firewall, uplinks: Vec<String>, addresses: Vec<IpAddr>, file: PathBuf) -> NodeNetwork {
+    pub fn new(mode: Option<FirewallMode>, uplinks: Vec<String>, addresses: Vec<IpAddr>, file: PathBuf) -> NodeNetwork {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
         let saved = fs::read(&file).ok().and_then(|text| serde_json::from_slice::<UndoLog>(&text).ok());
         let before = saved.filter(|before| before.boot == boot).unwrap_or(UndoLog { boot, ..UndoLog::default() });
@@ -137,7 +142,7 @@ impl NodeNetwork {
             uplinks,
             addresses,
             state: Mutex::new(State {
-                firewall,
+                firewall: FirewallMode::forwarding(mode),
                 before,
                 attached: Vec::new(),
                 job_uplinks: Vec::new(),
@@ -148,6 +153,7 @@ impl NodeNetwork {
                 harmless_filters: Vec::new(),
                 shadowing_filters: None,
                 gateway,
+                inherited: InheritedFirewall::new(mode),
             }),
         }
     }
@@ -161,6 +167,11 @@ impl NodeNetwork {
     /// Whether the node's firewall sees jobs' packets.
     pub(crate) fn firewall(&self) -> Firewall {
         self.state().firewall
+    }
+
+    /// Whether a firewall that jobs inherit has appeared or gone since [`NodeNetwork::apply`].
+    pub(crate) fn has_firewall_changed(&self) -> bool {
+        self.state().inherited.is_outdated()
     }
 
     /// The devices through which clients reach jobs.
@@ -242,7 +253,9 @@ impl NodeNetwork {
     }
 
     fn apply_gateway(&self, state: &mut State, needs: &Requirements) -> io::Result<()> {
-        let Some(wanted) = &needs.gateway else { return Ok(()) };
+        let inherits = needs.gateway.as_ref().map(|wanted| wanted.inherits_firewall);
+        let filtering = state.inherited.apply(&mut state.before.probe_key, inherits);
+        let Some(wanted) = &needs.gateway else { return state.gateway.set_filtering(filtering) };
         let mut netlink = Netlink::open()?;
         let ingress_links = self.ingress_links(&mut netlink)?;
         let mut spec = GatewaySpec::default();
@@ -259,7 +272,7 @@ impl NodeNetwork {
         if spec.captures && (wanted.is_used || state.before.gateway.is_some()) {
             paths.interfaces().iter().try_for_each(|link| prepare_link(state, &mut netlink, link))?;
         }
-        state.gateway.apply(&mut state.before.gateway, wanted, &spec, &paths, &needs.nat)
+        state.gateway.apply(&mut state.before.gateway, wanted, &spec, &paths, &needs.nat, filtering)
     }
 
     /// Installs or removes the policy route that sends jobs' packets through the exit node.
@@ -418,6 +431,7 @@ impl NodeNetwork {
             gateway::remove(&mut netlink)?;
         }
         state.gateway.forget();
+        state.inherited.remove(&mut state.before.probe_key);
         if state.before.translations {
             Netfilter::open()?.set_tables(TABLE, &[])?;
             state.before.translations = false;

@@ -10,11 +10,13 @@
 //! | [`tunnel_check`] | probes the tunnel to other nodes |
 //! | [`echo`] | pings hosts on behalf of a job |
 //! | [`firewall`] | finds firewall rules that drop job traffic |
+//! | [`inherited_firewall`] | lets jobs inherit the node's firewall |
 
 pub mod checks;
 pub mod echo;
 pub mod firewall;
 pub mod gateway;
+pub mod inherited_firewall;
 pub mod kernel_setup;
 pub mod node_nat;
 pub(crate) mod node_routes;
@@ -156,6 +158,11 @@ pub trait Machine: Send + Sync + 'static {
     /// The filters of other programs that keep migd's eBPF programs from running.
     fn shadowing_filters(&self) -> Option<String> {
         None
+    }
+
+    /// Whether a firewall has appeared or gone since [`Machine::configure_network`]. iptables-legacy sends no notification.
+    fn has_firewall_changed(&self) -> bool {
+        false
     }
 
     /// Subscribes to netlink notifications of changes that may undo the configuration.
@@ -307,6 +314,10 @@ impl Machine for Linux {
 
     fn shadowing_filters(&self) -> Option<String> {
         self.network.shadowing_filters()
+    }
+
+    fn has_firewall_changed(&self) -> bool {
+        self.network.has_firewall_changed()
     }
 
     fn watch_network(&self) -> Vec<io::Result<Monitor>> {

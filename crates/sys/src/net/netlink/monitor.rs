@@ -10,8 +10,8 @@ use super::messages::{Attributes, parse_link, split_message, word};
 /// The multicast groups for links, tc, addresses, routes, rules and netconf, of IPv4 and IPv6 (linux/rtnetlink.h).
 const GROUPS: u32 = 1 | 1 << 3 | 1 << 4 | 1 << 6 | 1 << 7 | 1 << 8 | 1 << 10 | 1 << 18 | 1 << 23 | 1 << 24;
 const RTM_NEWNETCONF: u16 = 80;
-/// `NFT_MSG_DELRULE` of the nftables subsystem, which a deleted table sends for each of its rules.
-const NFT_DELETE_RULE: u16 = 10 << 8 | 8;
+/// `NFT_MSG_NEWGEN` of the nftables subsystem, which ends each change of the rule set.
+const NFT_NEW_GENERATION: u16 = 10 << 8 | 15;
 
 /// A change that may have undone network configuration that the caller depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub enum Notice {
     RuleRemoved,
     /// A tc filter or a qdisc was removed.
     ProgramRemoved,
-    /// A device's settings were changed, such as `forwarding`, a tc filter was added, or nftables rules were removed.
+    /// A device's settings were changed, such as `forwarding`, a tc filter was added, or the nftables rules changed.
     Settings,
     /// The socket's buffer overflowed, and notifications were lost.
     Lost,
@@ -103,7 +103,7 @@ fn parse(kind: u16, body: &[u8]) -> Option<Notice> {
         libc::RTM_NEWROUTE if *body.get(7)? == libc::RTN_UNICAST => Some(Notice::RouteAdded { metric: metric()? }),
         libc::RTM_DELRULE => Some(Notice::RuleRemoved),
         libc::RTM_DELTFILTER | libc::RTM_DELQDISC => Some(Notice::ProgramRemoved),
-        RTM_NEWNETCONF | libc::RTM_NEWTFILTER | NFT_DELETE_RULE => Some(Notice::Settings),
+        RTM_NEWNETCONF | libc::RTM_NEWTFILTER | NFT_NEW_GENERATION => Some(Notice::Settings),
         _ => None,
     }
 }

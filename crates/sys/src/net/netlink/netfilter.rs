@@ -8,7 +8,7 @@ use std::os::fd::AsRawFd;
 use nix::sys::socket::{MsgFlags, SockProtocol, recv, send, setsockopt, sockopt};
 
 use super::messages::{Attributes, Request, encode_attribute, octets, split_message, terminated, word};
-use super::nftables::{Chain, Hook, Rule};
+use super::nftables::{Chain, Hook, Rule, encode_element};
 use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLMSG_ERROR, Netlink, Network, ignore_absent};
 
 // linux/netfilter/nfnetlink.h
@@ -29,9 +29,15 @@ const NEW_CHAIN: u16 = TABLES | 3;
 const GET_CHAIN: u16 = TABLES | 4;
 const NEW_RULE: u16 = TABLES | 6;
 const GET_RULE: u16 = TABLES | 7;
+const NEW_SET: u16 = TABLES | 9;
+const GET_ELEMENT: u16 = TABLES | 13;
 const TABLE_NAME: u16 = 1;
 const CHAIN_TABLE: u16 = 1;
+const CHAIN_HOOK: u16 = 4;
 const CHAIN_POLICY: u16 = 5;
+const CHAIN_USE: u16 = 6;
+const CHAIN_TYPE: u16 = 7;
+const HOOK_NUMBER: u16 = 1;
 const RULE_TABLE: u16 = 1;
 
 // linux/netfilter/nfnetlink_conntrack.h
@@ -53,6 +59,19 @@ pub struct SourceNat {
     pub to: Network,
     /// The new source address.
     pub address: IpAddr,
+}
+
+/// A base chain that has a rule or a drop policy, and sees IP packets to or from this machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ActiveChain {
+    /// The name of its table.
+    pub table: String,
+    /// Whether it sees incoming packets rather than outgoing ones.
+    pub is_incoming: bool,
+    /// Whether its type is `nat`.
+    pub is_nat: bool,
+    /// Whether its hook is `prerouting` or `output`, where destinations are translated.
+    pub precedes_routing: bool,
 }
 
 /// An nfnetlink socket.
@@ -97,6 +116,9 @@ impl Netfilter {
             if chains.iter().flat_map(|chain| &chain.rules).any(|rule| rule.family() == Some(family)) {
                 batch.push(message(NEW_TABLE, NLM_F_CREATE, &table));
                 batch.extend(chains.iter().map(|chain| message(NEW_CHAIN, NLM_F_CREATE, &chain.encode(name))));
+                let sets = chains.iter().flat_map(|chain| &chain.rules).filter_map(|rule| rule.encode_set(name));
+                let sets = std::collections::BTreeSet::from_iter(sets);
+                batch.extend(sets.iter().map(|set| message(NEW_SET, NLM_F_CREATE, set)));
                 let rules = chains.iter().flat_map(|chain| chain.encode_rules(name, family));
                 batch.extend(rules.map(|rule| message(NEW_RULE, NLM_F_CREATE | NLM_F_APPEND, &rule)));
             }
@@ -124,10 +146,34 @@ impl Netfilter {
     pub fn has_table(&mut self, name: &str, address: IpAddr) -> io::Result<bool> {
         let mut request = Request::new(GET_TABLE, NLM_F_ACK, &[super::family(address), 0, 0, 0]);
         request.attribute(TABLE_NAME, &terminated(name));
+        self.exists(request)
+    }
+
+    /// Whether [`Rule::record`] has added `key` to a set in the table for the family of `address`.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn has_record(&mut self, table: &str, set: &str, address: IpAddr, key: [u8; 4]) -> io::Result<bool> {
+        let mut request = Request::new(GET_ELEMENT, NLM_F_ACK, &[super::family(address), 0, 0, 0]);
+        request.0.extend(encode_element(table, set, &key));
+        self.exists(request)
+    }
+
+    fn exists(&mut self, request: Request) -> io::Result<bool> {
         match self.0.exchange(request, |_, _| {}) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             other => other.map(|()| true),
         }
+    }
+
+    /// The chains that may drop or translate this machine's own packets.
+    ///
+    /// # Errors
+    /// The kernel's netlink error.
+    pub fn active_chains(&mut self) -> io::Result<Vec<ActiveChain>> {
+        let mut chains = Vec::new();
+        self.0.exchange(Request::new(GET_CHAIN, NLM_F_DUMP, &[0; 4]), |_, body| chains.extend(active_chain(body)))?;
+        Ok(chains)
     }
 
     /// The tables that have a rule or a chain with a drop policy, named as in nft(8), for example "inet filter".
@@ -139,11 +185,10 @@ impl Netfilter {
         for (kind, table) in [(GET_RULE, RULE_TABLE), (GET_CHAIN, CHAIN_TABLE)] {
             self.0.exchange(Request::new(kind, NLM_F_DUMP, &[0; 4]), |_, body| {
                 let [family, _, _, _, attributes @ ..] = body else { return };
-                let find = |wanted| Attributes(attributes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value);
-                if kind == GET_CHAIN && find(CHAIN_POLICY) != Some(&libc::NF_DROP.to_be_bytes()) {
+                if kind == GET_CHAIN && find(attributes, CHAIN_POLICY) != Some(&libc::NF_DROP.to_be_bytes()) {
                     return;
                 }
-                let name = String::from_utf8_lossy(find(table).unwrap_or_default());
+                let name = String::from_utf8_lossy(find(attributes, table).unwrap_or_default());
                 let name = format!("{} {}", family_name(*family), name.trim_end_matches('\0'));
                 if !tables.contains(&name) {
                     tables.push(name);
@@ -214,6 +259,32 @@ impl Netfilter {
     }
 }
 
+fn active_chain(body: &[u8]) -> Option<ActiveChain> {
+    let [family, _, _, _, attributes @ ..] = body else { return None };
+    let number = |attributes, kind| Some(i32::from_be_bytes(find(attributes, kind)?.try_into().ok()?));
+    let text = |kind| Some(String::from_utf8_lossy(find(attributes, kind)?).trim_end_matches('\0').to_owned());
+    let hook = number(find(attributes, CHAIN_HOOK)?, HOOK_NUMBER)?;
+    let is_incoming = match (i32::from(*family), hook) {
+        (libc::NFPROTO_NETDEV, libc::NF_NETDEV_INGRESS) => true,
+        (libc::NFPROTO_NETDEV | libc::NFPROTO_ARP | libc::NFPROTO_BRIDGE, _) | (_, libc::NF_INET_FORWARD) => {
+            return None;
+        }
+        (_, hook) => ![libc::NF_INET_LOCAL_OUT, libc::NF_INET_POST_ROUTING].contains(&hook),
+    };
+    // No rule can jump to a base chain, so its only users are its rules.
+    let is_active = number(attributes, CHAIN_USE) != Some(0) || number(attributes, CHAIN_POLICY) == Some(libc::NF_DROP);
+    is_active.then_some(ActiveChain {
+        table: text(CHAIN_TABLE)?,
+        is_incoming,
+        is_nat: text(CHAIN_TYPE)? == "nat",
+        precedes_routing: [libc::NF_INET_PRE_ROUTING, libc::NF_INET_LOCAL_OUT].contains(&hook),
+    })
+}
+
+fn find(attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+    Attributes(attributes).find(|(kind, _)| kind & !NLA_F_NESTED == wanted).map(|(_, value)| value)
+}
+
 fn family_name(family: u8) -> &'static str {
     match family.into() {
         libc::NFPROTO_IPV4 => "ip",
@@ -228,9 +299,6 @@ fn family_name(family: u8) -> &'static str {
 /// The family and original tuple of a conntrack entry, if its tuple for `direction` has one of these addresses and it
 /// is NATed as `translated` says.
 fn connection_of(body: &[u8], direction: u16, addresses: &[IpAddr], translated: bool) -> Option<(u8, Vec<u8>)> {
-    let find = |attributes, wanted| {
-        Attributes(attributes).find(|(kind, _)| kind & !NLA_F_NESTED == wanted).map(|(_, value)| value)
-    };
     let family = *body.first()?;
     let body = body.get(4..)?;
     let status = u32::from_be_bytes(find(body, CTA_STATUS)?.try_into().ok()?);

@@ -19,6 +19,13 @@ const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
 const META_MARK: u32 = 3;
 const META_L4PROTO: u32 = 16;
+/// The latest priority before conntrack confirms a new connection.
+const LAST_PRIORITY: i32 = i32::MAX - 1;
+/// The earliest priority of a NAT chain, just after conntrack.
+const FIRST_NAT_PRIORITY: i32 = -199;
+/// The set of [`Rule::record`] has this many elements at most, each for this long.
+const RECORDS_MAX: u32 = 1 << 18;
+const RECORD_LIFETIME_MS: u64 = 2000;
 
 /// The point at which a base chain sees packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +40,14 @@ pub enum Hook {
     Input,
     /// Incoming packets, after conntrack has judged them and before they are translated.
     Tracked,
+    /// Like [`Hook::DestinationNat`], but ahead of the chains of other software.
+    FirstDestinationNat,
+    /// The same for the connections that this machine opens.
+    FirstOutputNat,
+    /// Packets for this machine that all other chains have accepted. Dropping one leaves no conntrack entry.
+    LastInput,
+    /// The same for packets that leave this machine.
+    LastPostrouting,
 }
 
 /// A chain, whose policy is to accept.
@@ -61,6 +76,10 @@ impl Chain {
                 Hook::SourceNat => (libc::NF_INET_POST_ROUTING, 90, "nat"),
                 Hook::Input => (libc::NF_INET_LOCAL_IN, -10, "filter"),
                 Hook::Tracked => (libc::NF_INET_PRE_ROUTING, -160, "filter"),
+                Hook::FirstDestinationNat => (libc::NF_INET_PRE_ROUTING, FIRST_NAT_PRIORITY, "nat"),
+                Hook::FirstOutputNat => (libc::NF_INET_LOCAL_OUT, FIRST_NAT_PRIORITY, "nat"),
+                Hook::LastInput => (libc::NF_INET_LOCAL_IN, LAST_PRIORITY, "filter"),
+                Hook::LastPostrouting => (libc::NF_INET_POST_ROUTING, LAST_PRIORITY, "filter"),
             };
             let hook = [number(1, hook.cast_unsigned()), number(2, priority.cast_unsigned())];
             attributes.extend([nested(CHAIN_HOOK, &hook), text(CHAIN_TYPE, kind)]);
@@ -83,11 +102,41 @@ impl Chain {
 pub struct Rule {
     family: Option<u8>,
     expressions: Vec<Vec<u8>>,
+    /// The set to which the rule adds elements.
+    set: Option<&'static str>,
 }
 
 impl Rule {
     pub(super) fn family(&self) -> Option<u8> {
         self.family
+    }
+
+    /// The definition of the set that the rule needs, if any.
+    pub(super) fn encode_set(&self, table: &str) -> Option<Vec<u8>> {
+        /// The type of nft(8) for any 32 bits.
+        const TYPE_MARK: u32 = 19;
+        let flags = (libc::NFT_SET_TIMEOUT | libc::NFT_SET_EVAL).cast_unsigned();
+        let (key, limits) = ([number(4, TYPE_MARK), number(5, 4)].concat(), nested(9, &[number(1, RECORDS_MAX)]));
+        let (id, timeout) = (number(10, 1), encode_attribute(11, &RECORD_LIFETIME_MS.to_be_bytes()));
+        Some([text(TABLE, table), text(2, self.set?), number(3, flags), key, limits, id, timeout].concat())
+    }
+
+    /// Matches IPv4 or IPv6 packets.
+    pub fn ip_version(self, is_v4: bool) -> Rule {
+        Rule { family: Some(if is_v4 { libc::AF_INET } else { libc::AF_INET6 } as u8), ..self }
+    }
+
+    /// Matches packets with these bytes, at most 16, at `offset` from the start of the transport header.
+    pub fn transport_bytes(self, offset: u32, bytes: &[u8]) -> Rule {
+        self.load(TRANSPORT_HEADER, offset, bytes.len() as u32).equals(bytes)
+    }
+
+    /// Adds the four bytes at `offset` from the start of the transport header to a set, where they stay for two seconds.
+    /// [`super::Netfilter::has_record`] finds them.
+    pub fn record(self, set: &'static str, offset: u32) -> Rule {
+        // Set, operation (0: add), register.
+        let add = [text(1, set), number(3, 0), number(4, REGISTER)];
+        Rule { set: Some(set), ..self.load(TRANSPORT_HEADER, offset, 4).with("dynset", &add) }
     }
 
     /// Matches packets from this network.
@@ -153,11 +202,21 @@ impl Rule {
         self.with("masq", &[])
     }
 
-    /// Translates the source address to itself, so that no later chain changes it. The rule must match an address.
+    /// Translates the source address to itself, so that no later chain changes it. The rule must match an address
+    /// or an IP version.
     pub fn keep_source(self) -> Rule {
+        self.keep_address(libc::NFT_NAT_SNAT, (12, 8))
+    }
+
+    /// Like [`Rule::keep_source`], for the destination address.
+    pub fn keep_destination(self) -> Rule {
+        self.keep_address(libc::NFT_NAT_DNAT, (16, 24))
+    }
+
+    fn keep_address(self, kind: i32, (ipv4_offset, ipv6_offset): (u32, u32)) -> Rule {
         let family = self.family.unwrap_or_default();
-        let (offset, len) = if i32::from(family) == libc::AF_INET { (12, 4) } else { (8, 16) };
-        let nat = [number(1, libc::NFT_NAT_SNAT.cast_unsigned()), number(2, family.into()), number(3, REGISTER)];
+        let (offset, len) = if i32::from(family) == libc::AF_INET { (ipv4_offset, 4) } else { (ipv6_offset, 16) };
+        let nat = [number(1, kind.cast_unsigned()), number(2, family.into()), number(3, REGISTER)];
         self.load(NETWORK_HEADER, offset, len).with("nat", &nat)
     }
 
@@ -228,6 +287,11 @@ impl Rule {
         self.expressions.push(nested(1, &[text(1, expression), nested(2, attributes)]));
         self
     }
+}
+
+/// The attributes of a request for one element of a set.
+pub(super) fn encode_element(table: &str, set: &str, key: &[u8]) -> Vec<u8> {
+    [text(TABLE, table), text(2, set), nested(3, &[nested(1, &[value(1, key)])])].concat()
 }
 
 fn nested(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {

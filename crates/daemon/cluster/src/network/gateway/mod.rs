@@ -103,11 +103,11 @@ pub fn failure_finding(node: &str, failure: &str) -> Finding {
     )
 }
 
-/// Configures the kernel if the settings or the nodes have changed.
+/// Configures the kernel if the settings, the nodes or the firewall have changed.
 fn apply_changes(node: &NetworkContext) {
     let wanted = (needs::peers(node), needs::of_gateway(node));
     let former = std::mem::replace(&mut node.gateways.state().applied, wanted.clone());
-    if former != wanted {
+    if former != wanted || node.machine.has_firewall_changed() {
         reconcile::apply(node);
     }
 }

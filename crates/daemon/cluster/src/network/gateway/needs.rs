@@ -50,6 +50,7 @@ pub fn of_gateway(node: &NetworkContext) -> Option<GatewayNeeds> {
         routed: node.entry(),
         down: down.into_iter().collect(),
         peers_mark,
+        inherits_firewall: settings.inherits_firewall,
     })
 }
 

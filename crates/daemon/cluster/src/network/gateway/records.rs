@@ -1,4 +1,4 @@
-//! The store's records of the NAT setting and of published ports.
+//! The store's records of the NAT and firewall settings and of published ports.
 //!
 //! A port's record is valid only while its job's record exists. So no path by which a job ends has to know about ports,
 //! and any node removes the records that are left.
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "gateway/";
 const NAT_KEY: &str = "gateway/nat";
+const FIREWALL_KEY: &str = "gateway/inherit-firewall";
 const PORTS: &str = "gateway/port/";
 
 /// A port on the nodes.
@@ -25,11 +26,13 @@ pub type NodePort = (Transport, u16);
 pub struct Settings {
     /// Whether outgoing connections are translated. `None` in a cluster of an earlier release that has never set it.
     pub nat: Option<bool>,
+    /// Whether `--firewall` defaults to `inherit`. In a cluster of an earlier release, it defaults to `bypass`.
+    pub inherits_firewall: bool,
     pub ports: BTreeMap<NodePort, PortRecord>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct NatRecord {
+struct Switch {
     enabled: bool,
 }
 
@@ -51,7 +54,9 @@ pub(crate) async fn read(
     for entry in store.list(PREFIX).await?.entries {
         let (key, found) = (entry.key, entry.versioned);
         if key == NAT_KEY {
-            settings.nat = Some(decode::<NatRecord>(&key, &found.value)?.enabled);
+            settings.nat = Some(decode::<Switch>(&key, &found.value)?.enabled);
+        } else if key == FIREWALL_KEY {
+            settings.inherits_firewall = decode::<Switch>(&key, &found.value)?.enabled;
         } else if key.starts_with(PORTS) {
             let record: PortRecord = decode(&key, &found.value)?;
             let job = job_key(&record.job);
@@ -69,9 +74,16 @@ pub(crate) async fn read(
     Ok((settings, latest))
 }
 
+/// Writes the settings of a new cluster.
+#[boxed]
+pub async fn initialize(store: &dyn ClusterStore, nat: bool) -> Result<(), StoreError> {
+    let switch = |enabled| encode(&Switch { enabled });
+    store.transact(&Transaction::default().put(NAT_KEY, switch(nat)).put(FIREWALL_KEY, switch(true))).await.map(drop)
+}
+
 #[boxed]
 pub async fn set_nat(store: &dyn ClusterStore, enabled: bool) -> Result<(), StoreError> {
-    store.transact(&Transaction::default().put(NAT_KEY, encode(&NatRecord { enabled }))).await.map(drop)
+    store.transact(&Transaction::default().put(NAT_KEY, encode(&Switch { enabled }))).await.map(drop)
 }
 
 /// Claims all published ports of a job, or none. Returns the record of another job that has one of them.
