@@ -268,20 +268,20 @@ mod tests {
 
     #[test]
     fn plain_trees_need_no_adoption() {
-        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 2), (4, 3, 2), (5, 2, 5), (6, 5, 5)], &[]), []);
+        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 2), (4, 3, 2), (5, 2, 5), (6, 5, 5)], &[]), [0; 0]);
     }
 
     #[test]
     fn children_forked_before_setsid_are_created_first() {
-        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 3), (4, 3, 2), (5, 3, 3)], &[]), []);
+        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 3), (4, 3, 2), (5, 3, 3)], &[]), [0; 0]);
         // Three generations, each of which called setsid(2) after forking its child.
-        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 3), (4, 3, 4), (5, 4, 2), (6, 4, 4), (7, 3, 2)], &[]), []);
+        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 3), (4, 3, 4), (5, 4, 2), (6, 4, 4), (7, 3, 2)], &[]), [0; 0]);
     }
 
     #[test]
     fn existing_processes_are_taken_into_account() {
-        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 3), (4, 3, 2)], &[(2, 2), (3, 2)]), []);
-        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 3), (4, 3, 3)], &[(2, 2), (3, 3)]), []);
+        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 3), (4, 3, 2)], &[(2, 2), (3, 2)]), [0; 0]);
+        assert_eq!(simulate(&[(2, 1, 2), (3, 2, 3), (4, 3, 3)], &[(2, 2), (3, 3)]), [0; 0]);
     }
 
     #[test]
