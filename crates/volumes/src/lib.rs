@@ -2,10 +2,12 @@
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | [`Storage`], [`Root`] | a node's directories, ext4 images and scratch directories, with a lock per volume |
+//! | [`Storage`], [`Root`] | a node's directories, ext4 images and scratch directories |
+//! | [`Lock`], [`Writer`] | exclusive use of a volume, and the commands that write to its files |
 //! | [`Image`], `birth_times`, `growth` | the file system of a managed volume, which keeps file identity and directory order |
 //! | [`SpaceGuard`], [`DiskUsage`], `backing` | limits managed volumes to their disk's free space, and allocates the blocks that they use |
 //! | [`Mark`] | the extended attribute that says whose copy a tree is, and whether it is complete |
+//! | `seal` | whether another program has changed a stale copy |
 //! | [`Baseline`] | which files at a target are old versions of a volume's, and so may be replaced |
 //! | [`transfer`] | the protocol that makes a tree at the target equal to the source's, in rounds |
 //! | [`archive`] | trees as tar streams |
@@ -13,7 +15,7 @@
 //! | `provenance` | which directories migd has created |
 //! | `sharing` | detection of shared storage |
 //! | [`tree`] | file access confined to a directory, without following symbolic links |
-//! | `scan`, `content`, `metadata`, `lookup` | reading trees, blocks, attributes and paths |
+//! | `scan`, `content`, `metadata`, `flags`, `lookup`, `by_inode` | reading trees, blocks, attributes, file flags and paths |
 //! | `mount_table`, `users`, `leases` | reading mounts, open files and leases from /proc |
 //! | `v1` | the protocol of release 0.2 |
 //!
@@ -24,14 +26,17 @@ pub mod archive;
 mod backing;
 mod baseline;
 mod birth_times;
+mod by_inode;
 #[doc(hidden)]
 mod compat;
 mod content;
 mod disk;
 mod error;
+mod flags;
 mod growth;
 mod image;
 mod leases;
+mod locks;
 mod lookup;
 mod mark;
 mod metadata;
@@ -40,6 +45,7 @@ mod provenance;
 mod ranges;
 mod root;
 mod scan;
+mod seal;
 mod sharing;
 mod space;
 mod status;
@@ -54,8 +60,10 @@ pub use baseline::Baseline;
 pub use content::Digest;
 pub use disk::DiskUsage;
 pub use error::{Side, StorageError};
+pub use flags::overriding_flags;
 pub use image::{Image, ImageSpec};
 pub use leases::has_write_lease;
+pub use locks::{Lock, Writer};
 pub use lookup::{Lookup, Space};
 pub use mark::{CopyState, Mark};
 pub use mount_table::remote_mounts;
@@ -63,6 +71,6 @@ pub use root::Root;
 pub use scan::{Item, Selection};
 pub use space::{SpaceGuard, VolumeState};
 pub use status::{FileKind, Status, Time};
-pub use storage::{Location, Lock, Storage};
+pub use storage::{Location, Storage};
 pub use users::User;
 pub use v1::{Error, Sender, Shipped, blocks, copies, is_shared, protocol, receive};

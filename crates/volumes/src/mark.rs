@@ -6,15 +6,17 @@
 
 use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use rustix::fs::{OFlags, XattrFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
+use crate::metadata::{Handle, Metadata};
 use crate::scan::Item;
 use crate::status::{FileKind, Status, Time};
-use crate::tree::{DirHandle, MARK};
+use crate::tree::{DirHandle, MARK, is_within};
 
 /// The owner and state of a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +35,18 @@ pub struct Mark {
     /// The point in time of a stale copy's content, which is earlier than `since`. It isn't sent to other nodes.
     #[serde(skip)]
     as_of: Option<Time>,
+    /// The [digest](digest) of the marked directory, if any later change to the stale copy makes it unusable. It isn't sent to
+    /// other nodes.
+    #[serde(skip)]
+    pub(crate) seal: Option<String>,
+}
+
+/// Whether a stale copy's mark gets a seal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sealing {
+    Sealed,
+    /// A job's shim may still add entries to the copy.
+    Open,
 }
 
 /// The state of a copy.
@@ -56,7 +70,7 @@ impl Mark {
         Ok(folder.attribute(path, MARK)?.map(|value| Mark::parse(&String::from_utf8_lossy(&value))))
     }
 
-    /// Parses `OWNER NODE STATE [NANOSECONDS [as-of=NANOSECONDS]]`. Release 0.2 wrote `JOB`, or `JOB NANOSECONDS` once the job had left.
+    /// Parses `OWNER NODE STATE [NANOSECONDS [as-of=NANOSECONDS [seal=DIGEST]]]`. Release 0.2 wrote `JOB`, or `JOB NANOSECONDS` once the job had left.
     fn parse(text: &str) -> Mark {
         let time = |word: Option<&&str>| word.and_then(|word| word.parse().ok()).map(Time::from_ns);
         let words: Vec<&str> = text.split(' ').collect();
@@ -64,7 +78,8 @@ impl Mark {
         match STATES.iter().find(|(_, name)| words.get(2) == Some(name)) {
             Some((state, _)) => {
                 let as_of = time(words.get(4).and_then(|word| word.strip_prefix("as-of=")).as_ref());
-                Mark { owner, node: Some(words[1].to_owned()), state: *state, since: time(words.get(3)), as_of }
+                let seal = words.get(5).and_then(|word| word.strip_prefix("seal=")).map(str::to_owned);
+                Mark { owner, node: Some(words[1].to_owned()), state: *state, since: time(words.get(3)), as_of, seal }
             }
             None => {
                 let since = time(words.get(1));
@@ -74,6 +89,7 @@ impl Mark {
                     state: since.map_or(CopyState::Complete, |_| CopyState::Stale),
                     since,
                     as_of: None,
+                    seal: None,
                 }
             }
         }
@@ -102,6 +118,18 @@ impl Mark {
             _ => false,
         })
     }
+
+    /// All entries that [`Mark::first_change`] could return, and those beneath them. `items` are in the order of a walk.
+    pub(crate) fn changes<'a>(&self, root: &[u8], items: impl IntoIterator<Item = &'a Item>) -> Vec<&'a Item> {
+        let mut top: Option<&[u8]> = None;
+        let is_changed = |item: &&'a Item| {
+            top = top
+                .filter(|top| is_within(&item.path, top))
+                .or(self.first_change(root, [*item]).map(|it| &it.path[..]));
+            top.is_some()
+        };
+        items.into_iter().filter(is_changed).collect()
+    }
 }
 
 /// Writes marks for one owner on one node.
@@ -124,8 +152,21 @@ impl Marker<'_> {
     }
 
     /// Marks a stale copy of this point in time.
-    pub fn set_stale(&self, file: &File, as_of: Time) -> io::Result<()> {
-        self.set_with(file, CopyState::Stale, &format!(" as-of={}", as_of.as_ns()))
+    pub fn set_stale(&self, file: &File, as_of: Time, sealing: Sealing) -> io::Result<()> {
+        let seal = (sealing == Sealing::Sealed).then(|| digest(file)).transpose()?;
+        self.set_with(file, CopyState::Stale, &stale_suffix(as_of, seal.as_deref()))
+    }
+
+    /// Changes the mark of a stale copy, but not the time from which on changes count. Any other mark stays.
+    pub fn amend(&self, file: &File, change: impl FnOnce(&mut Time, &mut Option<String>)) -> io::Result<()> {
+        let folder = DirHandle::of(file.try_clone()?.into(), Default::default());
+        let Some(Mark { state: CopyState::Stale, since: Some(since), as_of, mut seal, .. }) = Mark::read(&folder, &[])?
+        else {
+            return Ok(());
+        };
+        let mut as_of = as_of.unwrap_or(since);
+        change(&mut as_of, &mut seal);
+        self.write(file, &format!("stale {}{}", since.as_ns(), stale_suffix(as_of, seal.as_deref())))
     }
 
     fn set_with(&self, file: &File, state: CopyState, suffix: &str) -> io::Result<()> {
@@ -158,8 +199,22 @@ impl Marker<'_> {
 
     fn write(&self, file: &File, rest: &str) -> io::Result<()> {
         let value = format!("{} {} {rest}", self.owner, self.node);
-        Ok(rustix::fs::fsetxattr(file, MARK, value.as_bytes(), XattrFlags::empty())?)
+        unprotected(file, || rustix::fs::fsetxattr(file, MARK, value.as_bytes(), XattrFlags::empty()))
     }
+}
+
+/// Covers the owner, mode, flags, attributes and `mtime` of a directory.
+pub(crate) fn digest(directory: &File) -> io::Result<String> {
+    Ok(Metadata::read(&Handle::Open(directory), &Status::of(directory)?)?.with_flags(directory)?.digest().to_string())
+}
+
+fn stale_suffix(as_of: Time, seal: Option<&str>) -> String {
+    format!(" as-of={}{}", as_of.as_ns(), seal.map(|seal| format!(" seal={seal}")).unwrap_or_default())
+}
+
+/// An immutable or append-only file takes no attribute.
+fn unprotected(file: &File, change: impl Fn() -> rustix::io::Result<()>) -> io::Result<()> {
+    sys::fs::flags::overriding(|| vec![file.as_fd()], || Ok(change()?))
 }
 
 /// Opens a file or directory in order to mark it.
@@ -169,10 +224,10 @@ pub(crate) fn open(folder: &DirHandle, path: &[u8]) -> io::Result<File> {
 
 /// Removes the mark of an entry, if it has one.
 pub(crate) fn remove(file: &File) -> io::Result<()> {
-    match rustix::fs::fremovexattr(file, MARK) {
-        Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
+    unprotected(file, || match rustix::fs::fremovexattr(file, MARK) {
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(()),
+        removed => removed,
+    })
 }
 
 #[cfg(test)]
@@ -181,7 +236,7 @@ mod tests {
 
     #[test]
     fn marks_of_release_0_2_are_understood() {
-        let mark = |state, since| Mark { owner: "job".into(), node: None, state, since, as_of: None };
+        let mark = |state, since| Mark { owner: "job".into(), node: None, state, since, as_of: None, seal: None };
         assert_eq!(Mark::parse("job"), mark(CopyState::Complete, None));
         assert_eq!(Mark::parse("job leaves"), mark(CopyState::Complete, None));
         assert_eq!(Mark::parse("job 5000000007"), mark(CopyState::Stale, Some(Time(5, 7))));

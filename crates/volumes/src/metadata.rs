@@ -1,4 +1,4 @@
-//! Owner, mode, times and extended attributes of a file.
+//! Owner, mode, times, extended attributes and flags of a file.
 
 use std::fs::File;
 use std::io;
@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use crate::content::Digest;
+use crate::flags;
 use crate::status::{FileKind, Status, Time};
 use crate::tree::{ATTRIBUTE_MAX, DirHandle, MARK, proc_path};
 
@@ -21,7 +22,7 @@ const USUAL_BYTES: usize = 256;
 
 type Attributes = Vec<(ByteBuf, ByteBuf)>;
 
-/// A file's owner, mode, timestamps and extended attributes.
+/// A file's owner, mode, timestamps, extended attributes and flags.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Metadata {
     mode: u32,
@@ -31,6 +32,13 @@ pub(crate) struct Metadata {
     modified: Time,
     /// Extended attributes, with ACLs and capabilities among them.
     attributes: Attributes,
+    /// See [`Metadata::with_flags`]. Release 0.5 lacks them.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    flags: u32,
+}
+
+fn is_zero(flags: &u32) -> bool {
+    *flags == 0
 }
 
 /// A file whose metadata is read or set.
@@ -53,7 +61,12 @@ pub(crate) fn with_path<T>(
 impl Metadata {
     pub fn read(file: &Handle<'_>, status: &Status) -> io::Result<Metadata> {
         let Status { mode, uid, gid, accessed, modified, .. } = *status;
-        Ok(Metadata { mode, uid, gid, accessed, modified, attributes: file.attributes()? })
+        Ok(Metadata { mode, uid, gid, accessed, modified, attributes: file.attributes()?, flags: 0 })
+    }
+
+    /// Adds the flags of chattr(1) that a regular file or a directory has.
+    pub fn with_flags(self, file: &File) -> io::Result<Metadata> {
+        Ok(Metadata { flags: flags::read(file)?, ..self })
     }
 
     /// Drops overlayfs's reference to the lower file that this one was copied from. It is valid on one node only, where
@@ -69,11 +82,19 @@ impl Metadata {
 
     /// Hashes the metadata except the atime, since reading a file is not a change.
     pub fn digest(&self) -> Digest {
-        let Metadata { mode, uid, gid, accessed: _, modified, attributes } = self;
-        Digest::of(&rmp_serde::to_vec(&(mode, uid, gid, modified, attributes)).expect("it is plain data"))
+        let Metadata { mode, uid, gid, accessed: _, modified, attributes, flags } = self;
+        let mut bytes = rmp_serde::to_vec(&(mode, uid, gid, modified, attributes)).expect("it is plain data");
+        // Without flags, it is the digest that release 0.5 computes.
+        bytes.extend(flags.to_le_bytes().into_iter().filter(|_| *flags != 0));
+        Digest::of(&bytes)
     }
 
-    /// Applies the metadata. Order matters: chown(2) clears set-user-ID bits and capabilities.
+    /// Applies the metadata and the flags to a regular file or a directory, whatever flags it has.
+    pub fn apply_with_flags(&self, file: &File, kind: FileKind) -> io::Result<()> {
+        flags::set_after(file, self.flags, || self.apply(&Handle::Open(file), kind))
+    }
+
+    /// Applies the metadata without the flags. Order matters: chown(2) clears set-user-ID bits and capabilities.
     pub fn apply(&self, file: &Handle<'_>, kind: FileKind) -> io::Result<()> {
         let (uid, gid) = (Some(Uid::from_raw_unchecked(self.uid)), Some(Gid::from_raw_unchecked(self.gid)));
         let mode = Mode::from_raw_mode(self.mode);

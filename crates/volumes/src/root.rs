@@ -9,17 +9,17 @@ use std::{fs, io};
 use serde_bytes::ByteBuf;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::birth_times;
 use crate::content::Digest;
 use crate::error::{At, Result, is_gone};
 use crate::image::Image;
 use crate::lookup::Space;
-use crate::mark::{self, CopyState, Mark, Marker};
+use crate::mark::{self, CopyState, Mark, Marker, Sealing};
 use crate::mount_table::{self, Mount};
 use crate::scan::{self, Item, Selection};
 use crate::status::{FileKind, Status, Time};
 use crate::tree::{DirHandle, join, proc_path};
 use crate::users::{self, User};
+use crate::{birth_times, flags};
 
 /// An open tree.
 #[derive(Debug)]
@@ -36,6 +36,23 @@ impl Root {
     /// As readdir(3).
     pub fn scan(&self, selection: &Selection) -> Result<Vec<Item>> {
         scan::scan(&self.folder, selection)
+    }
+
+    /// As [`Root::scan`], without the files that `migd cp` has yet to put in their places.
+    pub(crate) fn scan_settled(&self, selection: &Selection) -> Result<Vec<Item>> {
+        let mut items = self.scan(selection)?;
+        items.retain(|item| !item.is_staged());
+        Ok(items)
+    }
+
+    /// Removes the files that an interrupted `migd cp` has left. None may be under way.
+    ///
+    /// # Errors
+    /// As unlink(2).
+    pub fn remove_staged(&self) -> Result<()> {
+        let mut staged = self.scan(&Selection::all())?.into_iter().filter(Item::is_staged);
+        staged.try_for_each(|Item { path, .. }| self.folder.unlink(&path, false).at(|| self.shown(&path)))?;
+        self.sync()
     }
 
     /// The status of an entry, if it exists.
@@ -122,7 +139,7 @@ impl Root {
     pub fn mark_stale_unchanged(&self, owner: &str) -> Result<()> {
         let as_of = self.mark()?.and_then(|mark| mark.current_at()).unwrap_or(Time(0, 0));
         for Item { path, .. } in self.scan(&self.own_selection(owner)?)?.iter().rev().filter(|item| is_marked(item)) {
-            self.mark_at(path, owner, |marker, file| marker.set_stale(file, as_of))?;
+            self.mark_at(path, owner, |marker, file| marker.set_stale(file, as_of, Sealing::Sealed))?;
         }
         Ok(())
     }
@@ -231,7 +248,7 @@ impl Root {
     /// # Errors
     /// As [`Root::scan`].
     pub fn find_user(&self) -> Result<Option<(PathBuf, User)>> {
-        let files = self.scan(&Selection::all())?.into_iter().filter(|item| item.status.kind == FileKind::Regular);
+        let files = self.scan_settled(&Selection::all())?.into_iter().filter(|it| it.status.kind == FileKind::Regular);
         let files: HashMap<_, _> = files.map(|item| ((item.status.device, item.status.inode), item.path)).collect();
         Ok(users::find(&files.keys().copied().collect()).map(|user| (self.shown(&files[&user.file]), user)))
     }
@@ -243,15 +260,13 @@ impl Root {
     pub fn clear(&self, selection: &Selection) -> Result<()> {
         let items = self.scan(selection)?;
         for Item { path, status } in items.iter().rev().filter(|item| !is_marked(item)) {
-            let removed = self.folder.open_parent(path).and_then(|(parent, name)| {
-                let is_directory = status.kind == FileKind::Directory;
-                let flags = if is_directory { rustix::fs::AtFlags::REMOVEDIR } else { rustix::fs::AtFlags::empty() };
-                Ok(rustix::fs::unlinkat(parent, name, flags)?)
-            });
-            match removed {
+            match self.folder.unlink(path, status.kind == FileKind::Directory) {
                 Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty || is_gone(&error) => {}
                 removed => removed.at(|| self.shown(path))?,
             }
+        }
+        for Item { path, .. } in items.iter().filter(|item| is_marked(item) && item.status.is_protected) {
+            mark::open(&self.folder, path).and_then(|file| flags::lift(&file)).at(|| self.shown(path))?;
         }
         self.remove_marks(&items)
     }

@@ -1,16 +1,19 @@
 //! Lists a tree.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
 use rustix::fs::{Dir, Mode, OFlags};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
+use crate::by_inode;
 use crate::error::{At, Result, is_gone};
 use crate::status::{FileKind, Status};
-use crate::tree::{DirHandle, check_length, join};
+use crate::tree::{DirHandle, check_length, is_staged, join, proc_path};
 
 /// Deeper directories are closed while their subdirectories are listed, which bounds the number of descriptors.
 const OPEN_LEVELS_MAX: usize = 64;
@@ -26,6 +29,13 @@ pub struct Item {
     pub path: Vec<u8>,
     /// Its status.
     pub status: Status,
+}
+
+impl Item {
+    /// See [`is_staged`].
+    pub(crate) fn is_staged(&self) -> bool {
+        self.status.kind != FileKind::Directory && is_staged(&self.path)
+    }
 }
 
 /// Which entries beneath a directory make up a tree.
@@ -60,24 +70,25 @@ pub(crate) fn scan(folder: &DirHandle, selection: &Selection) -> Result<Vec<Item
             let status = Status::of(folder).at(|| folder.shown(&[]))?;
             items.push(Item { path: Vec::new(), status });
             let mut walk = Walk { folder, skipped, items: &mut items };
-            let top = walk.enter(folder.as_fd(), b".", Vec::new(), status.is_mount_root)?;
+            let top = walk.enter(folder.as_fd(), b".", Vec::new(), &status)?;
             walk.descend(top)?;
         }
     }
     Ok(items)
 }
 
-/// Lists one entry of a whole tree and everything beneath it, as [`scan`] would.
-pub(crate) fn subtree(folder: &DirHandle, selection: &Selection, path: &[u8]) -> Result<Vec<Item>> {
+/// Lists one entry of a whole tree and everything beneath it, as [`scan`] would. It has this `name` in `directory`.
+pub(crate) fn subtree(
+    folder: &DirHandle,
+    selection: &Selection,
+    (directory, name): (BorrowedFd<'_>, &[u8]),
+    path: &[u8],
+) -> Result<Vec<Item>> {
     let mut items = Vec::new();
     let Selection::AllExcept(skipped) = selection else { return Ok(items) };
-    let (directory, name) = match folder.open_parent(path) {
-        Err(error) if is_gone(&error) => return Ok(items),
-        opened => opened.at(|| folder.shown(path))?,
-    };
-    let is_in_mount_root = Status::of(&directory).at(|| folder.shown(path))?.is_mount_root;
+    let is_in_mount_root = Status::of(directory).at(|| folder.shown(path))?.is_mount_root;
     let mut walk = Walk { folder, skipped, items: &mut items };
-    let top = walk.visit(directory.as_fd(), name, path.to_vec(), is_in_mount_root)?;
+    let top = walk.visit(directory, name, path.to_vec(), is_in_mount_root)?;
     walk.descend(top)?;
     Ok(items)
 }
@@ -100,7 +111,7 @@ pub(crate) fn children(folder: &DirHandle) -> io::Result<Vec<Item>> {
     Ok(items)
 }
 
-fn present(directory: BorrowedFd<'_>, name: &[u8]) -> io::Result<Option<Status>> {
+pub(crate) fn present(directory: BorrowedFd<'_>, name: &[u8]) -> io::Result<Option<Status>> {
     match Status::at(directory, name) {
         Err(error) if is_gone(&error) => Ok(None),
         status => status.map(Some),
@@ -119,7 +130,7 @@ struct Level {
     directory: Option<Dir>,
     /// The entries that are still to be visited.
     names: std::vec::IntoIter<Vec<u8>>,
-    is_mount_root: bool,
+    status: Status,
 }
 
 impl Walk<'_> {
@@ -128,14 +139,12 @@ impl Walk<'_> {
         let mut levels = Vec::from_iter(top);
         while let Some(mut level) = levels.pop() {
             let Some(name) = level.names.next() else { continue };
-            let reopen = || Ok(Dir::new(self.folder.open_beneath(&level.path, OFlags::DIRECTORY, 0)?)?);
-            let opened: io::Result<Dir> = level.directory.take().map_or_else(reopen, Ok);
-            let directory = match opened {
+            let directory = match level.directory.take().map_or_else(|| self.reopen(&level), Ok) {
                 Err(error) if is_gone(&error) => continue,
                 opened => opened.at(|| self.folder.shown(&level.path))?,
             };
             let fd = directory.fd().at(|| self.folder.shown(&level.path))?;
-            let below = self.visit(fd, &name, join(&level.path, &name), level.is_mount_root)?;
+            let below = self.visit(fd, &name, join(&level.path, &name), level.status.is_mount_root)?;
             level.directory = (below.is_none() || levels.len() < OPEN_LEVELS_MAX).then_some(directory);
             levels.push(level);
             levels.extend(below);
@@ -143,13 +152,29 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Opens the directory `name` of `above`, whose path in the tree is `path`.
-    fn enter(&self, above: BorrowedFd<'_>, name: &[u8], path: Vec<u8>, is_mount_root: bool) -> Result<Option<Level>> {
+    /// Opens a directory again. It or an ancestor may have been renamed meanwhile.
+    fn reopen(&self, Level { path, status, .. }: &Level) -> io::Result<Dir> {
+        let same = |found| if Status::of(&found)?.id() == status.id() { Ok(found) } else { Err(Errno::NOENT.into()) };
+        match self.folder.open_beneath(path, OFlags::DIRECTORY, 0).and_then(same) {
+            Err(error) if is_gone(&error) && by_inode::is_available(self.folder) => {
+                let (pinned, _) = by_inode::pin(self.folder, status.id(), status.born)?.ok_or(error)?;
+                Ok(Dir::new(File::open(proc_path(&pinned))?)?)
+            }
+            opened => Ok(Dir::new(opened?)?),
+        }
+    }
+
+    /// Opens the directory `name` of `above`, whose path in the tree is `path`. `None` unless it still is the one with
+    /// this status.
+    fn enter(&self, above: BorrowedFd<'_>, name: &[u8], path: Vec<u8>, status: &Status) -> Result<Option<Level>> {
         let (directory, names) = match read(above, name) {
             Err(error) if is_gone(&error) => return Ok(None),
             read => read.at(|| self.folder.shown(&path))?,
         };
-        Ok(Some(Level { path, directory: Some(directory), names: names.into_iter(), is_mount_root }))
+        let found = directory.stat().at(|| self.folder.shown(&path))?;
+        // Only ext4 is tracked. Elsewhere, opening a directory may trigger an automount or change its number.
+        let is_same = found.st_ino == status.inode || !directory.fd().is_ok_and(by_inode::is_ext4);
+        Ok(is_same.then(|| Level { path, directory: Some(directory), names: names.into_iter(), status: *status }))
     }
 
     /// Lists the entry `name` of `directory`, and opens it if it is a directory.
@@ -173,8 +198,9 @@ impl Walk<'_> {
         if is_in_mount_root && name == b"lost+found" && read(directory, name).is_ok_and(|(_, names)| names.is_empty()) {
             return Ok(None);
         }
-        self.items.push(Item { path: path.clone(), status });
-        self.enter(directory, name, path, status.is_mount_root)
+        let level = self.enter(directory, name, path, &status)?;
+        self.items.extend(level.as_ref().map(|level| Item { path: level.path.clone(), status }));
+        Ok(level)
     }
 }
 

@@ -108,7 +108,10 @@ pub struct Status {
     pub born: Option<Time>,
     /// Whether a file system is mounted on it.
     pub is_mount_root: bool,
-    /// Whether a flag of chattr(1) protects it. Known only on its own node.
+    /// Whether it is immutable or append-only. Known only on its own node.
+    #[serde(skip)]
+    pub(crate) is_protected: bool,
+    /// Whether fscrypt or fs-verity protects it. Known only on its own node.
     #[serde(skip)]
     pub(crate) has_flags: bool,
 }
@@ -152,12 +155,8 @@ impl Status {
             changed: Time::of(found.stx_ctime),
             born: (found.stx_mask & StatxFlags::BTIME.bits() != 0).then(|| Time::of(found.stx_btime)),
             is_mount_root: found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT),
-            has_flags: found.stx_attributes.intersects(
-                StatxAttributes::IMMUTABLE
-                    | StatxAttributes::APPEND
-                    | StatxAttributes::ENCRYPTED
-                    | StatxAttributes::VERITY,
-            ),
+            is_protected: found.stx_attributes.intersects(StatxAttributes::IMMUTABLE | StatxAttributes::APPEND),
+            has_flags: found.stx_attributes.intersects(StatxAttributes::ENCRYPTED | StatxAttributes::VERITY),
         })
     }
 

@@ -1,14 +1,12 @@
 //! A node's storage: directories, volume images and scratch directories, and their locks.
 
-use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -17,18 +15,16 @@ use sys::namespaces::mounts;
 
 use crate::baseline::Baseline;
 use crate::content::Digest;
-use crate::error::{At, Result, busy, is_gone};
+use crate::error::{At, Result, is_gone};
 use crate::image::{Image, ImageSpec};
 use crate::leases::Leases;
+use crate::locks::{Lock, Locks, Writer};
 use crate::lookup::{self, Lookup, Space};
 use crate::mark::{self, CopyState};
 use crate::root::Root;
 use crate::scan::{self, Item, Selection};
 use crate::status::{FileKind, Status};
-use crate::tree::{DirHandle, proc_path};
-
-/// How long to wait for another operation on the same volume, such as the rollback of an earlier transfer.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::tree::{self, DirHandle, proc_path};
 
 /// The subdirectory, a tmpfs, with the [volatile](Location::VOLATILE) scratch directories.
 const MEMORY: &str = "memory";
@@ -61,22 +57,8 @@ pub struct Storage {
     node: String,
     root: PathBuf,
     directory: PathBuf,
-    locked: Mutex<HashSet<String>>,
-    unlocked: Condvar,
-}
-
-/// Exclusive use of a volume on this node, until it is dropped.
-#[derive(Debug)]
-pub struct Lock {
-    storage: Arc<Storage>,
-    id: String,
-}
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        self.storage.locked.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.id);
-        self.storage.unlocked.notify_all();
-    }
+    locks: Arc<Locks>,
+    mounting: Mutex<()>,
 }
 
 impl Storage {
@@ -84,26 +66,50 @@ impl Storage {
     /// directories are kept in `directory`.
     pub fn new(node: &str, root: &Path, directory: &Path) -> Arc<Storage> {
         let (node, root, directory) = (node.to_owned(), root.to_owned(), directory.to_owned());
-        Arc::new(Storage { node, root, directory, locked: Mutex::default(), unlocked: Condvar::new() })
+        Arc::new(Storage { node, root, directory, locks: Arc::default(), mounting: Mutex::default() })
     }
 
-    /// Waits for exclusive use of a volume.
+    /// Waits for exclusive use of a volume, and [ends its writers](Storage::end_writers).
     ///
     /// # Errors
     /// A transient error if another operation holds the lock for more than 20 seconds.
-    pub fn lock(self: &Arc<Self>, id: &str) -> Result<Lock> {
-        let locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.unlocked.wait_timeout_while(locked, LOCK_TIMEOUT, |locked| locked.contains(id));
-        match waited.unwrap_or_else(PoisonError::into_inner).0.insert(id.to_owned()) {
-            true => Ok(Lock { storage: Arc::clone(self), id: id.to_owned() }),
-            false => Err(busy("another operation is using it")).at(|| format!("volume {id}").into()),
-        }
+    pub fn lock(&self, id: &str) -> Result<Lock> {
+        let lock = self.locks.lock(id)?;
+        self.locks.end_writers(id).map(|()| lock)
     }
 
-    /// Takes the lock of a volume, unless another operation holds it.
-    pub fn try_lock(self: &Arc<Self>, id: &str) -> Option<Lock> {
-        let is_free = self.locked.lock().unwrap_or_else(PoisonError::into_inner).insert(id.to_owned());
-        is_free.then(|| Lock { storage: Arc::clone(self), id: id.to_owned() })
+    /// As [`Storage::lock`], for an operation that leaves a current copy where it is.
+    ///
+    /// # Errors
+    /// As [`Storage::lock`].
+    pub fn lock_beside_writers(&self, id: &str) -> Result<Lock> {
+        self.locks.lock(id)
+    }
+
+    /// As [`Storage::lock_beside_writers`], unless another operation holds the lock.
+    pub fn try_lock(&self, id: &str) -> Option<Lock> {
+        self.locks.try_lock(id)
+    }
+
+    /// Registers a command that writes to the files of the volumes and the job with these IDs, once none is locked.
+    ///
+    /// # Errors
+    /// As [`Storage::lock`].
+    pub fn begin_writing(&self, ids: Vec<String>) -> Result<Writer> {
+        self.locks.begin_writing(ids)
+    }
+
+    /// Whether a command writes to the files of a volume or a job.
+    pub fn has_writers(&self, id: &str) -> bool {
+        self.locks.has_writers(id)
+    }
+
+    /// Waits 3 seconds for those commands, interrupts the rest, and waits until they have undone their changes.
+    ///
+    /// # Errors
+    /// A transient error if that takes more than 20 seconds.
+    pub fn end_writers(&self, id: &str) -> Result<()> {
+        self.locks.end_writers(id)
     }
 
     /// The directory of the images, which may not exist yet.
@@ -204,7 +210,7 @@ impl Storage {
         let path = self.path(location)?;
         let deleted = match location {
             Location::Directory(_) => return self.open(location)?.map_or(Ok(()), |root| root.clear(kept)),
-            Location::Scratch(_) => fs::remove_dir_all(&path),
+            Location::Scratch(_) => tree::remove_tree(&path),
             Location::Image(_) => fs::remove_file(&path),
         };
         match deleted {
@@ -306,7 +312,7 @@ impl Storage {
 
     /// Mounts [`MEMORY`] at its first use since the boot. `/run` wouldn't do, because it may forbid execution.
     fn mount_memory(&self) -> io::Result<()> {
-        let (_turn, path) = (self.locked.lock().unwrap_or_else(PoisonError::into_inner), self.directory.join(MEMORY));
+        let (_turn, path) = (self.mounting.lock().unwrap_or_else(PoisonError::into_inner), self.directory.join(MEMORY));
         create_private_dir(&path)?;
         if path.metadata()?.dev() != self.directory.metadata()?.dev() {
             return Ok(());

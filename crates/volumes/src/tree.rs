@@ -24,6 +24,8 @@ pub use crate::compat::Folder;
 
 /// The extended attribute that identifies a copy ([`crate::Mark`]). It is never copied.
 pub const MARK: &str = "trusted.migd.copy";
+/// The prefix of the [`random_name`] of a [staged](is_staged) file.
+pub(crate) const STAGED: &str = ".migd-cp-";
 /// Longest list of extended attributes, and longest value (xattr(7)).
 pub(crate) const ATTRIBUTE_MAX: usize = 64 << 10;
 /// linux/limits.h. The longest path for one call, with its terminating zero.
@@ -329,16 +331,52 @@ impl DirHandle {
                 waiting.extend(self.names(&path)?.iter().map(|name| (join(&path, name), false)));
                 continue;
             }
-            let (folder, name) = self.open_parent(&path)?;
-            rustix::fs::unlinkat(&folder, name, if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() })?;
+            self.unlink(&path, is_directory)?;
         }
         Ok(())
+    }
+
+    /// Removes a file or an empty directory, even if flags protect it.
+    pub(crate) fn unlink(&self, path: &[u8], is_directory: bool) -> io::Result<()> {
+        let (folder, name) = self.open_parent(path)?;
+        let how = if is_directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+        self.overriding_flags(&[path], || Ok(rustix::fs::unlinkat(&folder, name, how)?))
+    }
+
+    /// Runs `operation`, which adds, links, renames or removes these entries, even if they or their directories are
+    /// immutable or append-only.
+    pub(crate) fn overriding_flags<T>(
+        &self,
+        paths: &[&[u8]],
+        operation: impl FnMut() -> io::Result<T>,
+    ) -> io::Result<T> {
+        let open = |path| {
+            // Opening a device can have effects, so the type is checked first.
+            let pinned = self.open_beneath(path, OFlags::PATH, 0).ok()?;
+            let kind = FileType::from_raw_mode(rustix::fs::fstat(&pinned).ok()?.st_mode);
+            (kind.is_file() || kind.is_dir()).then(|| File::open(proc_path(&pinned)).ok())?
+        };
+        let files = || paths.iter().flat_map(|path| [*path, parent(path)]).filter_map(open).collect();
+        sys::fs::flags::overriding(files, operation)
     }
 }
 
 impl AsFd for DirHandle {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_fd()
+    }
+}
+
+/// As [`std::fs::remove_dir_all`], even if flags protect the directory or its content.
+///
+/// # Errors
+/// As unlink(2).
+pub fn remove_tree(path: &Path) -> io::Result<()> {
+    match (std::fs::remove_dir_all(path), path.parent().zip(path.file_name())) {
+        (Err(error), Some((above, name))) if error.kind() == io::ErrorKind::PermissionDenied => {
+            DirHandle::of(File::open(above)?.into(), above.to_owned()).remove(name.as_bytes())
+        }
+        (removed, _) => removed,
     }
 }
 
@@ -374,9 +412,25 @@ pub(crate) fn random_name(prefix: &str) -> io::Result<Vec<u8>> {
     Ok(format!("{prefix}{:032x}", u128::from_ne_bytes(random)).into_bytes())
 }
 
+/// Whether an entry is a file that `migd cp` has yet to put in its place. No copy or archive of a tree has it.
+pub(crate) fn is_staged(path: &[u8]) -> bool {
+    let digits = last_name(path).strip_prefix(STAGED.as_bytes());
+    digits.is_some_and(|digits| digits.len() == 32 && digits.iter().all(u8::is_ascii_hexdigit))
+}
+
+/// The path that an entry has after `from` is renamed to `to`; `None` if that doesn't affect it.
+pub(crate) fn moved(path: &[u8], from: &[u8], to: &[u8]) -> Option<Vec<u8>> {
+    is_within(path, from).then(|| [to, &path[from.len()..]].concat())
+}
+
 /// The path of the directory that contains an entry.
 pub(crate) fn parent(path: &[u8]) -> &[u8] {
     &path[..path.iter().rposition(|byte| *byte == b'/').unwrap_or(0)]
+}
+
+/// The name of an entry in its directory.
+pub(crate) fn last_name(path: &[u8]) -> &[u8] {
+    path.rsplit(|byte| *byte == b'/').next().unwrap_or(path)
 }
 
 /// Whether `path` is `directory` or lies beneath it.

@@ -8,6 +8,7 @@ mod full_disks;
 mod node_files;
 mod open_files;
 mod standby;
+mod standby_integrity;
 mod volume_safety;
 mod volume_speed;
 mod volumes;

@@ -1,7 +1,7 @@
 //! A job's directories in /run follow it, and the node's changes to files around it don't keep it from migrating.
 
 use tests::Fixture;
-use tests::cli::{assert_says, expect};
+use tests::cli::expect;
 use tests::python::Python;
 
 #[test]
@@ -30,8 +30,7 @@ os.symlink('/etc/passwd', '/run/web/config'); open('/run/web/web.pid', 'w').writ
 fn hidden_stale_copies_may_be_removed_or_renamed() {
     let fixture = Fixture::new();
     expect(&fixture, "A", &["run", "-d", "--name", "db", "-v", "/srv/one", "-v", "/srv/two", "sleep", "600"], 0);
-    fixture.sh("A", "touch /srv/two/audit; chattr +a /srv/two/audit");
-    assert_says(&expect(&fixture, "A", &["move", "db", "B"], 0), &["/srv/two/audit lose the protection"]);
+    expect(&fixture, "A", &["move", "db", "B"], 0);
     expect(&fixture, "A", &["run", "-d", "--name", "other", "sleep", "600"], 0);
     fixture.sh("A", "rm -r /srv/one; mv /srv/two /srv/two.old");
     for node in ["B", "A"] {

@@ -22,13 +22,13 @@ fn pairs(fixture: &Fixture, options: &str, mode: &[&str]) -> String {
     fixture.migd_output("A", &Vec::from_iter(arguments))
 }
 
-fn status(fixture: &Fixture) -> StandbyStatus {
+pub fn status(fixture: &Fixture) -> StandbyStatus {
     let job: Value = serde_json::from_str(&fixture.migd_output("A", &["inspect", "--json", "job"])).expect("JSON");
     serde_json::from_value(job["standby"].clone()).unwrap_or_default()
 }
 
 /// Waits until the standby copy on this node has all that was written so far.
-fn await_refresh(fixture: &Fixture, node: &str) -> StandbyStatus {
+pub fn await_refresh(fixture: &Fixture, node: &str) -> StandbyStatus {
     let now = unix_ms();
     eventually(|| match status(fixture) {
         status if status.node.as_deref() == Some(node) && status.since_ms > Some(now) => Ok(status),

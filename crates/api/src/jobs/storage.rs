@@ -460,12 +460,15 @@ pub struct CopyView {
     /// While it moves without a job: the target node, and the bytes sent so far.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sending: Option<(String, u64)>,
+    /// Whether another program has changed it. It then has no age.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub altered: bool,
 }
 
 impl CopyView {
     /// Describes the copy at `path` on `node`.
     pub fn new(node: String, state: CopyStatus, path: String, since_ms: Option<u64>) -> Self {
-        Self { node, state, path, since_ms, standby: false, sending: None }
+        Self { node, state, path, since_ms, standby: false, sending: None, altered: false }
     }
 }
 

@@ -109,3 +109,8 @@ mod tests {
         to_slow.write_all(b"next request").unwrap();
     }
 }
+
+/// Whether either end has closed a connection.
+pub(crate) fn is_closed(socket: &TcpStream) -> bool {
+    sys::fd::readiness(socket.as_fd(), sys::libc::POLLRDHUP).is_ok_and(|events| events != 0)
+}

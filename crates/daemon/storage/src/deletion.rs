@@ -8,7 +8,7 @@ use daemon_node::peer::protocol::storage::{Deletion, Options, Verdict};
 use daemon_node::peer::{Feature, request};
 use daemon_node::store::census::Census;
 use daemon_node::task::boxed;
-use volumes::{Location, Selection};
+use volumes::{Location, Selection, Storage};
 
 use crate::bind_files::copies::Name;
 use crate::context::StorageContext;
@@ -183,7 +183,10 @@ async fn delete(
         return Ok(Verdict::Kept);
     }
     let id = volume.id.clone();
-    let lock = blocking(node, move |node| node.volumes.lock(&id)).await?;
+    // Only a removal deletes the current copy, which is the one that has writers.
+    let lock =
+        if deletion == Deletion::Removed && !options.is_dry_run { Storage::lock } else { Storage::lock_beside_writers };
+    let lock = blocking(node, move |node| lock(&node.volumes, &id)).await?;
     // With the lock, no transfer to this node is under way, so a record that is read now says whether the copy is
     // current.
     let volume = match (records::find(&node.store, &volume.id).await?, deletion) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{ApiError, JobStorage, unix_ms};
-use cluster_addr::VolumeRecord;
+use cluster_addr::{StoredVolume, VolumeRecord};
 use daemon_node::task::{self, boxed};
 use lifecycle::copies::{Mark, VolumeCopy};
 use tokio::sync::oneshot;
@@ -77,6 +77,17 @@ pub(crate) fn committed_copy(
     Ok(own_copy::examine(node, volume, Scan::Never)?
         .filter(|copy| copy.has_left(&record) && node.volumes.try_lock(&volume.id).is_none())
         .map(|copy| VolumeCopy { mark: Mark::Stale(unix_ms()), ..copy }))
+}
+
+/// Rewrites the record of a current copy without a job, so that no interrupted transfer from it can commit any more. Returns
+/// the new record.
+///
+/// # Errors
+/// If the record has changed, or the store doesn't respond.
+pub(crate) async fn fence(node: &Arc<StorageContext>, stored: &StoredVolume) -> Result<StoredVolume, ApiError> {
+    let fenced = records::put(&node.store, Some(stored), &stored.record).await?;
+    set(node, std::slice::from_ref(&stored.record.id), None).await;
+    Ok(fenced)
 }
 
 async fn settle_one(node: &Arc<StorageContext>, id: String) -> Result<(), ApiError> {

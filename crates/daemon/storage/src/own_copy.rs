@@ -57,6 +57,7 @@ pub(crate) fn examine(node: &StorageContext, volume: &VolumeRecord, scan: Scan) 
         mark,
         lineage: inventory::entry(storage, &volume.id).map(|entry| lineage(&entry.record)),
         is_modified: false,
+        is_altered: false,
         is_leaving: inventory::read::<u64>(storage, &volume.id, LEAVING).is_some(),
         is_in_use: running_user(node, volume).is_some(),
     };
@@ -68,6 +69,7 @@ pub(crate) fn examine(node: &StorageContext, volume: &VolumeRecord, scan: Scan) 
             Some(mark) => mark.first_change(&[], &root.scan(&Selection::all())?).is_some(),
             None => record.is_here,
         };
+        copy.is_altered = root.is_altered(&volume.id)?;
     }
     Ok(Some(copy))
 }
@@ -88,6 +90,7 @@ pub(crate) fn view(node: &StorageContext, volume: &VolumeRecord, copy: &VolumeCo
     let since_ms = copy.complete_until_ms(&record).filter(|_| state != CopyStatus::Current);
     let path = node.volumes.path(&location(volume))?.display().to_string();
     let mut view = CopyView::new(node.name.clone(), state, path, since_ms);
+    view.altered = copy.is_altered;
     view.sending = node.transfers.progress_of(&volume.id);
     Ok(view)
 }

@@ -186,7 +186,9 @@ async fn register_one(node: &Arc<StorageContext>, census: &Census, volume: Volum
     }
     let (own, lineage) = (volume.clone(), stored.map(|stored| copies::lineage(&stored.record)));
     let scan = if stored.is_some_and(|it| it.record.generation == own.generation) { Scan::Always } else { Scan::Never };
-    let registration = match blocking(node, move |node| own_copy::examine(node, &own, scan)).await {
+    let copy = blocking(node, move |node| own_copy::examine(node, &own, scan)).await;
+    let awaits_rival = matches!(&copy, Ok(Some(copy)) if copy.awaits_rival());
+    let registration = match copy {
         Ok(copy) => copy.map_or(Registration::No, |copy| copy.register(lineage.as_ref())),
         // Its disk may not be mounted yet.
         Err(_) if stored.is_none() => Registration::Yes,
@@ -200,7 +202,9 @@ async fn register_one(node: &Arc<StorageContext>, census: &Census, volume: Volum
     };
     let transaction = match (stored, registration) {
         (_, Registration::No) => return Ok(()),
-        (Some(stored), Registration::UnlessOutranked(rank)) if is_outranked(node, census, stored, rank).await => {
+        (Some(stored), Registration::UnlessOutranked(rank))
+            if is_outranked(node, census, stored, rank, awaits_rival).await? =>
+        {
             return Ok(());
         }
         (None, _) => match all.iter().find(|other| other.record.key() == volume.key()) {
@@ -220,9 +224,15 @@ async fn register_one(node: &Arc<StorageContext>, census: &Census, volume: Volum
 }
 
 /// Whether the node that the store names has a current copy of at least this rank. While it is silent, only its
-/// registration counts.
-async fn is_outranked(node: &Arc<StorageContext>, census: &Census, stored: &StoredVolume, own: Rank) -> bool {
-    let Ok(holder) = node.members.find(&stored.record.node).await else { return false };
+/// registration counts, unless this node's copy [`awaits_rival`](lifecycle::copies::VolumeCopy::awaits_rival).
+async fn is_outranked(
+    node: &Arc<StorageContext>,
+    census: &Census,
+    stored: &StoredVolume,
+    own: Rank,
+    awaits_rival: bool,
+) -> Result<bool, ApiError> {
+    let Ok(holder) = node.members.find(&stored.record.node).await else { return Ok(false) };
     let theirs = async {
         if node.peers.supports(holder.peer, Feature::Lineage).await? {
             let request = request::RankCopy(stored.record.clone());
@@ -232,7 +242,20 @@ async fn is_outranked(node: &Arc<StorageContext>, census: &Census, stored: &Stor
         let copy = Result::from(copies.into_iter().next().unwrap_or(Reply::Ok(None)))?;
         Ok::<_, ApiError>(copy.filter(|copy| copy.state == CopyStatus::Current).map(|_| Rank::MAX))
     };
-    theirs.await.map_or(!census.awaits(&holder.name), |theirs| theirs >= Some(own))
+    match theirs.await {
+        Ok(theirs) => Ok(theirs >= Some(own)),
+        Err(_) if census.awaits(&holder.name) => Ok(false),
+        Err(error) if awaits_rival => Err(ApiError {
+            message: format!(
+                "node {} has another copy of volume {}: {}",
+                holder.name,
+                stored.record.name(),
+                error.message
+            ),
+            ..error
+        }),
+        Err(_) => Ok(true),
+    }
 }
 
 /// The rank of this node's copy, if it is the current one.

@@ -58,7 +58,9 @@ pub(crate) async fn resize(
 #[boxed]
 pub async fn here(node: &Arc<StorageContext>, id: &str, size_bytes: u64) -> Result<VolumeRecord, ApiError> {
     let owned = id.to_owned();
-    let _lock = blocking(node, move |node| node.volumes.lock(&owned)).await.map_err(|error| error.hint(REPEAT))?;
+    let _lock = blocking(node, move |node| node.volumes.lock_beside_writers(&owned))
+        .await
+        .map_err(|error| error.hint(REPEAT))?;
     let volume = current(node, id).await?.record;
     // A migration plans with the old size before it takes the lock.
     if volume.job.as_ref().and_then(|job| node.jobs.get(job.as_str())?.destination()).is_some() {

@@ -65,6 +65,13 @@ impl Departure {
         if !features.has(Feature::FileIdentity) {
             transfer.assume_earlier_target();
         }
+        if !features.has(Feature::VerifiedCopies) {
+            transfer.assume_target_of_0_5();
+        }
+        let status = node.jobs.get(&job.id).and_then(|job| job.standby().clone());
+        if status.is_some_and(|status| status.node.as_ref() == Some(&target.name)) {
+            transfer.allow_repairs();
+        }
         if !has_job && features.has(Feature::JournaledFetch) {
             transfer.set_idle();
         }
@@ -91,6 +98,7 @@ impl Departure {
     pub async fn take_standby(&mut self, job: &LocalJob) -> Result<(), ApiError> {
         let Some((standby, is_taken)) = &mut self.standby else { return Ok(()) };
         *is_taken = true;
+        standby.set_migrating(true);
         // After an earlier point, the last round merely has more to apply.
         let pauses = if standby.has_point() { Pauses::Short } else { Pauses::Unlimited };
         match standby.refresh(job, pauses).await? {
@@ -127,6 +135,7 @@ impl Departure {
     pub async fn abort(mut self) {
         self.end(Planner::abort).await;
         if let Some((standby, true)) = self.standby.take() {
+            standby.set_migrating(false);
             standby.claim(Claim::None);
         }
     }

@@ -2,6 +2,9 @@
 
 use api::unix_ms;
 
+/// Why a copy has no age, after "the copy".
+pub const ALTERED: &str = "was changed by another program";
+
 /// The age of a copy, and a value for `--allow-stale` with a margin for the time that it takes to repeat the command.
 pub fn age(since_ms: u64) -> (String, String) {
     match unix_ms().saturating_sub(since_ms) / 1000 {

@@ -5,7 +5,7 @@
 use std::io;
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use cluster_addr::VolumeRecord;
 use daemon_node::node::registry::LocalJob;
 use daemon_node::obstacles::{Participants, Reason};
 use daemon_node::peer::liveness::wait_until_dead;
-use daemon_node::peer::{Peers, request};
+use daemon_node::peer::{Feature, Peers, request};
 use daemon_node::task::{self, boxed};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -27,10 +27,10 @@ use crate::job_root::JobRoot;
 use crate::source_check::MountedVolumes;
 use crate::{connection, copies};
 
-/// A pause in which the changes take longer to read is abandoned. Stopping and resuming the job add to it.
+/// A pause is abandoned after this time, if changes are tracked. Stopping and resuming the job add to it.
 const CAPTURE_MAX: Duration = Duration::from_millis(60);
 /// How many pauses one refresh may abandon.
-const PAUSES_MAX: usize = 3;
+const PAUSES_MAX: usize = 5;
 /// The duration of [`Claim::Briefly`], and how often a refresh checks for the end of a claim.
 const BRIEF_CLAIM: Duration = Duration::from_secs(1);
 const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -84,6 +84,8 @@ pub struct StandbyLink {
     turn: tokio::sync::Mutex<()>,
     claim: Mutex<(Claim, Instant)>,
     has_point: AtomicBool,
+    /// See [`Transfer::set_migrating`].
+    is_migrating: AtomicBool,
     watchdog: JoinHandle<()>,
 }
 
@@ -120,6 +122,10 @@ impl StandbyLink {
         let (mut transfer, is_closed) = (Transfer::new(stream, &node), Arc::<AtomicBool>::default());
         let closed = Arc::clone(&is_closed);
         transfer.set_standby();
+        transfer.allow_repairs();
+        if !peers.supports(spec.target.peer, Feature::VerifiedCopies).await? {
+            transfer.assume_target_of_0_5();
+        }
         transfer.set_pacer(move |_| {
             if closed.load(Ordering::Relaxed) { Err(io::ErrorKind::Interrupted.into()) } else { Ok(()) }
         });
@@ -130,10 +136,18 @@ impl StandbyLink {
             wait_until_dead(&watched).await;
             guarded.close();
         });
-        let ((turn, has_point), claim) = (Default::default(), Mutex::new((Claim::None, Instant::now())));
+        let ((turn, has_point, is_migrating), claim) = (Default::default(), Mutex::new((Claim::None, Instant::now())));
         let source = Arc::new(Source { spec, node, root });
-        let mut link =
-            StandbyLink { source: Arc::clone(&source), volumes: Vec::new(), channel, turn, claim, has_point, watchdog };
+        let mut link = StandbyLink {
+            source: Arc::clone(&source),
+            volumes: Vec::new(),
+            channel,
+            turn,
+            claim,
+            has_point,
+            is_migrating,
+            watchdog,
+        };
         let planned = link.spawn(move |transfer| source.plan(transfer)).await?;
         link.volumes = planned.map_err(|reason| link.explain(reason))?;
         Ok(link)
@@ -171,6 +185,19 @@ impl StandbyLink {
         }
     }
 
+    /// Takes effect with the next refresh.
+    pub(crate) fn set_migrating(&self, is_migrating: bool) {
+        self.is_migrating.store(is_migrating, Ordering::Relaxed);
+    }
+
+    /// The directories in which the standby node has saved the files of other programs since the last call.
+    ///
+    /// # Errors
+    /// If the link has failed.
+    pub async fn take_rescued(&self) -> Result<Vec<PathBuf>, ApiError> {
+        self.spawn(|transfer| Ok(transfer.take_rescued())).await
+    }
+
     fn is_claimed(&self) -> bool {
         let (claim, since) = *self.claim.lock().unwrap_or_else(PoisonError::into_inner);
         claim == Claim::UntilReleased || claim == Claim::Briefly && since.elapsed() < BRIEF_CLAIM
@@ -193,6 +220,8 @@ impl StandbyLink {
         };
         let (mut since_ms, mut pause, mut bytes) = (unix_ms(), Duration::ZERO, 0);
         if !self.volumes.is_empty() {
+            let is_migrating = self.is_migrating.load(Ordering::Relaxed);
+            self.spawn(move |transfer| transfer.set_migrating(is_migrating)).await?;
             let is_limited = pauses == Pauses::Short && job.ended().is_none();
             for attempt in 1..=PAUSES_MAX {
                 since_ms = unix_ms();
@@ -231,6 +260,7 @@ impl StandbyLink {
     /// Brings the copy to the state in which the job's last process has left the volumes.
     pub(crate) async fn refresh_after_exit(&self) -> Result<(), ApiError> {
         if !self.volumes.is_empty() {
+            self.spawn(|transfer| transfer.set_migrating(false)).await?;
             self.spawn(|transfer| transfer.prepare_point().and_then(|()| transfer.capture())).await?;
             self.commit_point().await?;
         }
@@ -312,9 +342,9 @@ impl StandbyLink {
     }
 
     /// # Errors
-    /// If the link is closed.
+    /// If either node has closed the link.
     pub fn require_open(&self) -> Result<(), ApiError> {
-        match self.channel.is_closed.load(Ordering::Relaxed) {
+        match self.channel.is_closed.load(Ordering::Relaxed) || connection::is_closed(self.socket()) {
             true => Err(self.explain(Reason::Storage(closed()))),
             false => Ok(()),
         }

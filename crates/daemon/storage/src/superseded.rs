@@ -75,7 +75,7 @@ async fn set_aside_one(node: &Arc<StorageContext>, id: &str, run: &str) -> Resul
     leaving::settle(node).await;
     // The lock comes first, so that no transfer is about to change the record.
     let locked = id.to_owned();
-    let _lock = blocking(node, move |node| node.volumes.lock(&locked)).await?;
+    let _lock = blocking(node, move |node| node.volumes.lock_beside_writers(&locked)).await?;
     let all = records::list(&node.store).await?;
     let Some(volume) = all.iter().map(|stored| &stored.record).find(|volume| volume.id == id) else { return Ok(None) };
     let (own, kept) = (volume.clone(), kept_as(&node.name, run, volume, &all));
@@ -101,6 +101,7 @@ pub(crate) async fn keep(node: &Arc<StorageContext>, volume: &VolumeRecord, run:
     let kept = kept_as(&node.name, run, volume, &records::list(&node.store).await?);
     let (old, new, digits) = (volume.clone(), kept.clone(), format!("{run:.RUN_DIGITS$}"));
     blocking(node, move |node| {
+        node.volumes.end_writers(&old.id)?;
         if let Some(copy) = own_copy::examine(node, &old, Scan::Always)? {
             let mut origins = origins(&node.volumes, &old);
             origins.insert(digits, copy.origin(unix_ms()));
@@ -187,7 +188,9 @@ fn detach(storage: &Storage, volume: &VolumeRecord, kept: &VolumeRecord) -> Resu
 /// Durably gives the image or directory of one volume to another.
 pub(crate) fn rename(storage: &Storage, from: &VolumeRecord, to: &VolumeRecord) -> Result<(), StorageError> {
     let (from, to) = (storage.path(&copies::location(from))?, storage.path(&copies::location(to))?);
-    fs::rename(&from, &to).and_then(|()| durable::sync_entry(&to)).map_err(|error| failure(&from, error))
+    volumes::overriding_flags(&[&from], || fs::rename(&from, &to))
+        .and_then(|()| durable::sync_entry(&to))
+        .map_err(|error| failure(&from, error))
 }
 
 pub(crate) fn failure(path: &Path, source: io::Error) -> StorageError {

@@ -92,6 +92,9 @@ pub async fn on(
 /// This node's copy of each volume.
 #[boxed]
 pub async fn here(node: &Arc<StorageContext>, volumes: Vec<VolumeRecord>) -> Vec<Reply<Option<CopyView>>> {
+    for incoming in volumes.iter().filter_map(|volume| node.transfers.incoming(&volume.id)) {
+        incoming.await_end_if_closed().await;
+    }
     leaving::settle(node).await;
     let mut copies = Vec::new();
     for volume in volumes {

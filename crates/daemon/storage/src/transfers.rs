@@ -43,6 +43,17 @@ impl Incoming {
         *self.since_ms.lock()
     }
 
+    /// If either node has closed the link, waits until it has left the copy in its final state.
+    pub(crate) async fn await_end_if_closed(self: Arc<Self>) {
+        let is_closed = crate::connection::is_closed(&self.socket);
+        let mut ended = self.ended.clone();
+        drop(self);
+        if is_closed {
+            // Nothing is ever sent.
+            let _ = ended.changed().await;
+        }
+    }
+
     /// Closes its connection.
     pub(crate) fn close(&self) {
         // The peer may have closed it already.

@@ -18,8 +18,9 @@
 //! | A start, and the source of a fetch | [`VolumeCopy::attach`], [`VolumeCopy::is_in_doubt`], [`VolumeCopy::fork`] |
 //! | A restart without the store | [`VolumeCopy::is_settled`] |
 //! | The target of a migration, a fetch or a refresh | [`VolumeCopy::receive`], [`VolumeCopy::must_yield`] |
+//! | A command that writes to the files, such as `migd cp` | [`VolumeCopy::write`] |
 //! | The source of an interrupted transfer | [`VolumeCopy::has_left`] |
-//! | A node that registers in a restored store | [`VolumeCopy::register`] |
+//! | A node that registers in a restored store | [`VolumeCopy::register`], [`VolumeCopy::awaits_rival`] |
 //! | A node that returns with a lost job | [`Reclaim::judge`], [`VolumeCopy::is_superseded`] |
 //! | `migd volume revert` | [`VolumeCopy::origin`], [`Origin::revert`] |
 //! | Pruning | [`spared_by_prune`], [`VolumeCopy::prune`] |
@@ -28,7 +29,10 @@
 //!
 //! * No registration or returning job lowers the record's generation.
 //! * A copy with writes that the current one lacks is never overwritten, and is deleted only on a request that names
-//!   diverged copies.
+//!   diverged copies. Only a standby copy that was [altered](VolumeCopy::is_altered) is repaired, once the files with such
+//!   writes are saved.
+//! * An altered copy has no age, so no job starts on it unless [any age](ANY_AGE_MS) is allowed.
+//! * A command writes only to the current copy, and each transition of that copy first ends the command.
 //! * A copy on which a job runs is never overwritten, deleted or renamed.
 
 mod lineage;
@@ -38,6 +42,9 @@ use std::cmp::Ordering;
 use serde::{Deserialize, Serialize};
 
 pub use lineage::Lineage;
+
+/// The value of `--allow-stale any`: 100 years. Only it accepts an [altered](VolumeCopy::is_altered) copy.
+pub const ANY_AGE_MS: u64 = 876_000 * 3_600_000;
 
 /// What one node's disk says about its copy of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,6 +56,9 @@ pub struct VolumeCopy {
     /// Whether it was written since it was marked, or may have been just before a power failure. Finding that out
     /// takes a scan, which a copy that [is current](Self::is_current) needs only for its [rank](Self::rank).
     pub is_modified: bool,
+    /// Whether another program has changed the stale copy in any way, so that it may be no state that the volume ever had.
+    /// The same scan finds that out. If the program has only removed files, the copy is not modified.
+    pub is_altered: bool,
     /// Whether a transfer from it has begun whose outcome the node doesn't know.
     pub is_leaving: bool,
     /// Whether a job of the node runs on it.
@@ -98,8 +108,17 @@ pub enum Refusal {
     MayBeCurrent,
     /// It has writes that the current copy lacks.
     Diverged,
-    /// It is partial, or older than allowed.
+    /// It is partial or altered, or older than allowed.
     Unusable,
+}
+
+/// When a command may write to the current copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Writing {
+    /// At once.
+    Allowed,
+    /// After it has rewritten the volume's record, so that an interrupted transfer from the copy can't commit any more.
+    AfterFence,
 }
 
 /// Orders the complete copies of one generation. Several exist after a transfer whose outcome a node hasn't learned.
@@ -154,6 +173,7 @@ impl VolumeCopy {
         match self.mark {
             _ if self.is_current(record) => Standing::Current,
             _ if self.is_modified || self.is_abandoned(&record.lineage) => Standing::Diverged,
+            _ if self.is_altered => Standing::Partial,
             Mark::Partial => Standing::Partial,
             Mark::Complete(_) | Mark::Stale(_) => Standing::Stale,
         }
@@ -161,7 +181,21 @@ impl VolumeCopy {
 
     /// The time before which a copy that isn't current has all writes of the current one. Its age counts from then.
     pub fn complete_until_ms(&self, record: &Record) -> Option<u64> {
-        record.lineage.shared_until_ms(self.lineage.as_ref().unwrap_or(&record.lineage), self.marked_ms()?)
+        let as_of_ms = self.marked_ms().filter(|_| !self.is_altered)?;
+        record.lineage.shared_until_ms(self.lineage.as_ref().unwrap_or(&record.lineage), as_of_ms)
+    }
+
+    /// Lets a command write to the copy's files. It must have registered as a writer first, so that no transition follows
+    /// without ending it.
+    ///
+    /// # Errors
+    /// If the copy is not the current one.
+    pub fn write(&self, record: &Record) -> Result<Writing, Refusal> {
+        match self.is_current(record) {
+            true if self.is_leaving && !self.is_in_use => Ok(Writing::AfterFence),
+            true => Ok(Writing::Allowed),
+            false => Err(Refusal::Unusable),
+        }
     }
 
     /// Lets a job or a transfer have the copy. The store doesn't know that a job runs on it if that is cut off, or the
@@ -187,10 +221,11 @@ impl VolumeCopy {
     /// Makes an old copy the current one, and returns the record's new lineage. All nodes must have registered.
     ///
     /// # Errors
-    /// If the copy is in use, partial, or older than `allowed_ms`.
+    /// If the copy is in use, partial, altered, or older than `allowed_ms`.
     pub fn fork(&self, record: &Record, allowed_ms: u64, now_ms: u64) -> Result<Lineage, Refusal> {
         self.attach()?;
-        let is_allowed = self.complete_until_ms(record).is_some_and(|it| now_ms.saturating_sub(it) <= allowed_ms);
+        let is_recent = self.complete_until_ms(record).is_some_and(|it| now_ms.saturating_sub(it) <= allowed_ms);
+        let is_allowed = is_recent || self.is_altered && allowed_ms == ANY_AGE_MS;
         let as_of_ms = self.marked_ms().filter(|_| is_allowed).ok_or(Refusal::Unusable)?;
         Ok(self.lineage.as_ref().unwrap_or(&record.lineage).fork(as_of_ms, &record.lineage, now_ms))
     }
@@ -227,6 +262,12 @@ impl VolumeCopy {
             (_, None | Some(Ordering::Greater)) => Registration::Yes,
             (Mark::Complete(_), Some(Ordering::Equal)) => Registration::UnlessOutranked(self.rank()),
         }
+    }
+
+    /// Whether the node's registration waits for a silent node that has registered a copy of the same generation. That one
+    /// may be left from an interrupted transfer, while this one has had a job and has never begun to leave.
+    pub fn awaits_rival(&self) -> bool {
+        self.rank().has_had_job && !self.is_leaving
     }
 
     /// The rank of a complete copy.

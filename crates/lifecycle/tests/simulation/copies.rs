@@ -26,6 +26,9 @@ impl World {
     /// What jobs and operators do to the volume between two commands.
     pub fn use_volume(&mut self) {
         let node = self.rng.usize(..NODES);
+        if self.volume().has_outsiders && self.chance(30) {
+            return self.act_as_outsider(node);
+        }
         match self.rng.u8(..22) {
             0..8 => self.write_to_volume(),
             8..15 => {
@@ -107,6 +110,7 @@ impl World {
         refuse_if(copy.is_in_doubt(false) && !self.store.is_complete(), "it is in doubt")?;
         refuse_if(self.volume().locks[source].or(self.volume().locks[target]).is_some(), "it is locked")?;
         refuse_if(!self.accepts(target, &stored.lineage, None), "the copy has diverged")?;
+        self.end_writer(source);
         self.begin_copy(target, &stored.lineage, self.defect != Some(Defect::FetchWithoutJournal));
         refuse_if(self.flakes() || self.volume().is_full, "the fetch is interrupted")?;
         self.complete_copy(source, target, Mark::Complete);
@@ -131,6 +135,7 @@ impl World {
             return false;
         }
         let is_standby = self.promises[job].definition.fails_over && self.newest_copy(from) == Some(to);
+        self.end_writer(from);
         self.begin_copy(to, &lineage, is_standby);
         self.set_leaving(from, true);
         (self.volume().locks[from], self.volume().locks[to]) = (Some(id), Some(id));
@@ -307,7 +312,10 @@ impl World {
         let is_due = match (registration, &stored) {
             (Registration::UnlessOutranked(rank), Some(stored)) => match self.store.members[stored.node] {
                 None => true,
-                Some(_) if !self.is_online(stored.node) => self.store.awaits(stored.node),
+                Some(_) if !self.is_online(stored.node) => {
+                    refuse_if(!self.store.awaits(stored.node) && copy.awaits_rival(), "its rival is silent")?;
+                    self.store.awaits(stored.node)
+                }
                 Some(_) => {
                     let theirs =
                         self.examine(stored.node, None).filter(|it| it.is_current(&stored.seen_from(stored.node)));
@@ -352,7 +360,7 @@ impl World {
     /// Releases what a daemon holds in its memory.
     pub fn close_transfers(&mut self, node: NodeId) {
         let Some(volume) = &mut self.volume else { return };
-        (volume.locks[node], volume.links[node]) = (None, None);
+        (volume.locks[node], volume.links[node], volume.writers[node]) = (None, None, None);
         volume.links = volume.links.map(|link| link.filter(|(_, source)| *source != node));
     }
 
@@ -363,7 +371,7 @@ impl World {
             && machine.is_some_and(|it| it.restart_at_ms().is_some() && it.state().version.intent == Intent::Run)
     }
 
-    fn write_volume(&mut self, node: NodeId, write: VolumeWrite) -> Result {
+    pub fn write_volume(&mut self, node: NodeId, write: VolumeWrite) -> Result {
         let volume = Some(self.add_volume_write(write));
         let (before, restore) = (self.store.jobs[0], self.store.restore);
         self.transact(node, Transaction { job: 0, restore, before, after: before, guard: None, volume })
@@ -376,7 +384,7 @@ impl World {
         self.volume_writes.len() - 1
     }
 
-    fn is_claimed(&self, record: &VolumeRecord) -> bool {
+    pub fn is_claimed(&self, record: &VolumeRecord) -> bool {
         record.job.is_some_and(|job| self.store.jobs[job].claim.is_some())
     }
 
@@ -386,6 +394,7 @@ impl World {
     }
 
     fn begin_copy(&mut self, target: NodeId, lineage: &Lineage, is_journaled: bool) {
+        self.end_writer(target);
         let mut disk = self.volume().copies[target].clone().filter(|_| is_journaled).unwrap_or_default();
         if let (Mark::Complete(as_of_ms), true) = (disk.copy.mark, disk.copy.must_yield(lineage)) {
             disk.copy.mark = Mark::Stale(as_of_ms);
@@ -403,7 +412,7 @@ impl World {
         self.replace_copy(target, Some(disk));
     }
 
-    fn set_leaving(&mut self, node: NodeId, is_leaving: bool) {
+    pub fn set_leaving(&mut self, node: NodeId, is_leaving: bool) {
         self.volume().copies[node].iter_mut().for_each(|disk| disk.copy.is_leaving = is_leaving);
     }
 
@@ -426,6 +435,7 @@ impl World {
 
     fn set_aside(&mut self, node: NodeId) {
         trace!(self, "node {node} sets its copy aside");
+        self.end_writer(node);
         let (now_ms, volume) = (self.now_ms, self.volume());
         let disk = volume.copies[node].take().filter(|disk| disk.copy.mark != Mark::Partial);
         volume.kept[node].extend(disk.map(|disk| (disk.writes, disk.copy.origin(now_ms))));

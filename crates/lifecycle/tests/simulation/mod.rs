@@ -9,6 +9,7 @@
 //! | `recovery`, `receipts` | its `jobs::{sweep, failover, receipts}` |
 //! | `transfers` | live migration and relocation |
 //! | `volume`, `copies` | a volume's copies with their content, and the daemon's `storage` |
+//! | `outsiders` | `migd cp`, and other programs that change a stale copy |
 //! | `commands`, `failures` | the operators, and what goes wrong |
 //! | `promises` | the checks, and their exemptions |
 //!
@@ -34,6 +35,7 @@ mod driver;
 mod effects;
 mod failures;
 mod job;
+mod outsiders;
 mod promises;
 mod receipts;
 mod recovery;
@@ -59,6 +61,11 @@ fn every_history_keeps_the_promises() {
 #[test]
 fn every_history_with_a_volume_keeps_the_promises() {
     check_histories(Scope::Copies);
+}
+
+#[test]
+fn every_history_with_writers_and_altered_copies_keeps_the_promises() {
+    check_histories(Scope::Outsiders);
 }
 
 fn check_histories(scope: Scope) {
@@ -88,6 +95,7 @@ fn rare_histories_keep_the_promises() {
         (Scope::Copies, 272_204, "two nodes hold a stopped job under one epoch"),
         (Scope::Copies, 425_013, "an interrupted fetch to the last complete copy of an earlier generation"),
         (Scope::Copies, 673_129, "a removed job has left an unmarked directory, and the store is restored"),
+        (Scope::Outsiders, 11_074, "a node registers a leftover copy, and is down when the job's node registers"),
     ] {
         assert_eq!(World::new(scope, seed, None, false).run(), None, "HISTORY={seed}: {case}");
     }
@@ -95,7 +103,11 @@ fn rare_histories_keep_the_promises() {
 
 #[track_caller]
 fn assert_finds(defect: Defect, violation: Violation) {
-    let scope = if defect >= Defect::NoGenerations { Scope::Copies } else { Scope::Jobs };
+    let scope = match defect {
+        _ if defect >= Defect::UninterruptedWriter => Scope::Outsiders,
+        _ if defect >= Defect::NoGenerations => Scope::Copies,
+        _ => Scope::Jobs,
+    };
     let run = |seed, defect| World::new(scope, seed, defect, false).run();
     let seed = (0..20_000).find(|seed| run(*seed, Some(defect)) == Some(violation)).expect("a history shows it");
     assert_eq!(run(seed, None), None);
@@ -149,4 +161,14 @@ fn it_finds_the_pruning_of_a_standby_copy() {
 #[test]
 fn it_finds_a_stop_that_a_restored_store_has_lost() {
     assert_finds(Defect::IgnoredReceipts, Violation::StoppedJobRuns);
+}
+
+#[test]
+fn it_finds_a_copy_command_that_outlasts_a_migration() {
+    assert_finds(Defect::UninterruptedWriter, Violation::WriteMissing);
+}
+
+#[test]
+fn it_finds_a_failover_to_a_copy_that_has_lost_files() {
+    assert_finds(Defect::UnsealedCopies, Violation::WriteMissing);
 }

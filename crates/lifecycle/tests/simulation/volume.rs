@@ -19,6 +19,9 @@ pub struct Volume {
     pub locks: [Option<u64>; NODES],
     /// The job and the node of the open standby link to each node.
     pub links: [Option<(JobId, NodeId)>; NODES],
+    pub has_outsiders: bool,
+    /// The job and the volume's record that the `migd cp` on each node has begun with. A job that runs needs no record.
+    pub writers: [Option<(JobId, Option<VolumeRecord>)>; NODES],
     /// When each node last sent its copy.
     pub last_round_ms: [u64; NODES],
     /// When the last job got its claim, until it is launched.
@@ -95,19 +98,22 @@ impl World {
     /// Lets each job that runs acknowledge a write.
     pub fn write_to_volume(&mut self) {
         for place @ (_, node) in self.places() {
-            let (now_ms, runs) = (self.now_ms, self[place].shim.is_some_and(|it| it.runs() && !it.is_cut_off));
-            let Some(volume) = self.volume.as_mut().filter(|it| runs && it.times_ms.len() < Writes::BITS as usize)
-            else {
-                continue;
-            };
-            let bit = 1 << volume.times_ms.len();
-            let Some(disk) = &mut volume.copies[node] else { continue };
-            (disk.writes, disk.copy.is_modified) = (disk.writes | bit, true);
-            volume.promised |= bit;
-            volume.times_ms.push(now_ms);
-            trace!(self, "{place:?} writes {bit:#x}");
-            self.now_ms += 1;
+            if self[place].shim.is_some_and(|it| it.runs() && !it.is_cut_off) {
+                self.acknowledge_write(node);
+            }
         }
+    }
+
+    /// Adds a write to a node's copy, which every later job must find.
+    pub fn acknowledge_write(&mut self, node: NodeId) {
+        let now_ms = self.now_ms;
+        let Some(volume) = self.volume.as_mut().filter(|it| it.times_ms.len() < Writes::BITS as usize) else { return };
+        let (bit, Some(disk)) = (1 << volume.times_ms.len(), &mut volume.copies[node]) else { return };
+        (disk.writes, disk.copy.is_modified) = (disk.writes | bit, true);
+        volume.promised |= bit;
+        volume.times_ms.push(now_ms);
+        trace!(self, "node {node} writes {bit:#x}");
+        self.now_ms += 1;
     }
 
     /// An operator has been told that the writes from this time on are lost.

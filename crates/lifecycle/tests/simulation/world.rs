@@ -39,6 +39,10 @@ pub enum Defect {
     OnlyLinksProtectStandby,
     /// A node registers in a restored store without its receipts.
     IgnoredReceipts,
+    /// `migd cp` goes on while its copy leaves. This and the following need [`Scope::Outsiders`].
+    UninterruptedWriter,
+    /// A job may start on a copy from which another program has deleted files.
+    UnsealedCopies,
 }
 
 /// What a history includes.
@@ -47,6 +51,8 @@ pub enum Scope {
     Jobs,
     /// All jobs mount one [`Volume`], and their nodes may hand them over.
     Copies,
+    /// As [`Scope::Copies`], while commands write to the volume and other programs change its stale copies.
+    Outsiders,
 }
 
 /// A job on a node.
@@ -122,8 +128,9 @@ impl World {
         let store = Store { members: [Some(0); NODES], ..Store::default() };
         let mut world =
             World { rng: Rng::with_seed(seed), defect, is_traced, backup: store.clone(), store, ..World::default() };
-        if scope == Scope::Copies {
+        if scope != Scope::Jobs {
             world.create_volume();
+            world.volume().has_outsiders = scope == Scope::Outsiders;
         }
         world
     }

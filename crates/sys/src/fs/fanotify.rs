@@ -8,6 +8,7 @@ use crate::errno::{check, owned};
 
 const ENTRY_EVENTS: u64 = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVED_FROM | libc::FAN_MOVED_TO;
 const INODE_EVENTS: u64 = libc::FAN_MODIFY | libc::FAN_ATTRIB;
+const SELF_EVENTS: u64 = libc::FAN_MOVE_SELF | libc::FAN_DELETE_SELF;
 /// linux/exportfs.h: a file handle that consists of a 32-bit inode number and a generation.
 const FILEID_INO32_GEN: u32 = 1;
 const BUFFER_BYTES: usize = 64 << 10;
@@ -29,6 +30,10 @@ pub enum Notification<'a> {
     },
     /// The inode with this number was written to, or its attributes changed. Writes through mappings aren't reported.
     Inode(u64),
+    /// The inode with this number was renamed or deleted. Only [`Fanotify::watch_others`] reports it.
+    Moved(u64),
+    /// The inode with this number was open or mapped for writing. Only [`Fanotify::watch_others`] reports it.
+    Closed(u64),
 }
 
 /// Watches a file system whose file handles are 32-bit inode numbers, such as ext4, through all its mounts.
@@ -36,6 +41,8 @@ pub enum Notification<'a> {
 pub struct Fanotify {
     group: File,
     buffer: Vec<u8>,
+    /// The process whose operations aren't reported.
+    ignored: Option<u32>,
 }
 
 impl Fanotify {
@@ -44,14 +51,26 @@ impl Fanotify {
     /// # Errors
     /// As fanotify_init(2) and fanotify_mark(2).
     pub fn watch(file: BorrowedFd<'_>) -> io::Result<Fanotify> {
+        Fanotify::start(file, 0, None)
+    }
+
+    /// As [`Fanotify::watch`], for the operations of all processes but this one.
+    ///
+    /// # Errors
+    /// As [`Fanotify::watch`].
+    pub fn watch_others(file: BorrowedFd<'_>) -> io::Result<Fanotify> {
+        Fanotify::start(file, SELF_EVENTS | libc::FAN_CLOSE_WRITE, Some(std::process::id()))
+    }
+
+    fn start(file: BorrowedFd<'_>, more: u64, ignored: Option<u32>) -> io::Result<Fanotify> {
         let flags = libc::FAN_CLOEXEC | libc::FAN_NONBLOCK | libc::FAN_REPORT_FID | libc::FAN_REPORT_DFID_NAME;
         // SAFETY: the call takes only integers.
         let group = owned(unsafe { libc::fanotify_init(flags, 0) })?;
         let (how, mask) =
-            (libc::FAN_MARK_ADD | libc::FAN_MARK_FILESYSTEM, ENTRY_EVENTS | INODE_EVENTS | libc::FAN_ONDIR);
+            (libc::FAN_MARK_ADD | libc::FAN_MARK_FILESYSTEM, ENTRY_EVENTS | INODE_EVENTS | more | libc::FAN_ONDIR);
         // SAFETY: a null path is allowed, and means the descriptor itself.
         check(unsafe { libc::fanotify_mark(group.as_raw_fd(), how, mask, file.as_raw_fd(), std::ptr::null()) })?;
-        Ok(Fanotify { group: group.into(), buffer: vec![0; BUFFER_BYTES] })
+        Ok(Fanotify { group: group.into(), buffer: vec![0; BUFFER_BYTES], ignored })
     }
 
     /// Reports the operations that completed before this call. Returns `false` if any was lost.
@@ -60,7 +79,7 @@ impl Fanotify {
         for _ in 0..READS_MAX {
             match self.group.read(&mut self.buffer) {
                 Ok(length) => {
-                    is_complete &= parse(&self.buffer[..length], &mut report).is_some();
+                    is_complete &= parse(&self.buffer[..length], self.ignored, &mut report).is_some();
                     if length + EVENT_MAX < BUFFER_BYTES {
                         return is_complete;
                     }
@@ -75,7 +94,7 @@ impl Fanotify {
 
 /// Parses a sequence of `struct fanotify_event_metadata`, each followed by its `struct fanotify_event_info_fid`.
 /// Returns `None` for an overflow or an unknown format.
-fn parse(mut events: &[u8], report: &mut impl FnMut(Notification<'_>)) -> Option<()> {
+fn parse(mut events: &[u8], ignored: Option<u32>, report: &mut impl FnMut(Notification<'_>)) -> Option<()> {
     while !events.is_empty() {
         let event;
         (event, events) = events.split_at_checked(u32::from_ne_bytes(field(events, 0)?) as usize)?;
@@ -99,6 +118,15 @@ fn parse(mut events: &[u8], report: &mut impl FnMut(Notification<'_>)) -> Option
         }
         if mask & libc::FAN_Q_OVERFLOW != 0 {
             return None;
+        }
+        if ignored == Some(u32::from_ne_bytes(field(event, 20)?)) {
+            continue;
+        }
+        if mask & SELF_EVENTS != 0 {
+            report(Notification::Moved(object?));
+        }
+        if mask & libc::FAN_CLOSE_WRITE != 0 {
+            report(Notification::Closed(object?));
         }
         if mask & ENTRY_EVENTS != 0 {
             report(entry.map(|(directory, name)| Notification::Entry { directory, name })?);

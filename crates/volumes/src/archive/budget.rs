@@ -61,7 +61,7 @@ impl Budget {
 }
 
 /// There is no limit for a file system that reports no size, or whose writes fail for a better reason.
-fn free_bytes(place: BorrowedFd<'_>) -> io::Result<u64> {
+pub(super) fn free_bytes(place: BorrowedFd<'_>) -> io::Result<u64> {
     let found = rustix::fs::fstatvfs(place)?;
     let has_limit = found.f_blocks > 0 && !found.f_flag.contains(StatVfsMountFlags::RDONLY);
     Ok(if has_limit { found.f_bavail.saturating_mul(found.f_frsize) } else { u64::MAX })

@@ -16,7 +16,7 @@ use tar_reader::{Kind, display};
 use super::error::{ArchiveError, InFile, Result};
 use super::input::Input;
 use super::pack::Packer;
-use super::unpack::{Purpose, Unpacker, clean, is_device};
+use super::unpack::{Confirm, Purpose, Unpacker, clean, is_device};
 use crate::status::{FileKind, Status};
 use crate::tree::DirHandle;
 
@@ -69,6 +69,19 @@ impl Destination {
     /// # Errors
     /// If the source doesn't fit the destination, or a file can't be written. Complete files stay.
     pub fn receive(self, input: &mut dyn BufRead, preserves: bool) -> Result<()> {
+        self.copy(input, preserves, (Purpose::Copy, &|| Ok(())))
+    }
+
+    /// As [`Destination::receive`], but the files take their places together, after `confirm` has succeeded. Only if there is
+    /// no room for both the old and the new files, that happens several times.
+    ///
+    /// # Errors
+    /// As [`Destination::receive`]; that of `confirm` as [`ArchiveError::Stream`].
+    pub fn receive_whole(self, input: &mut dyn BufRead, preserves: bool, confirm: Confirm<'_>) -> Result<()> {
+        self.copy(input, preserves, (Purpose::WholeCopy, confirm))
+    }
+
+    fn copy(self, input: &mut dyn BufRead, preserves: bool, (purpose, confirm): (Purpose, Confirm<'_>)) -> Result<()> {
         let (input, top) = Input::open(input)?;
         if is_device(&top) && !preserves {
             return Err(ArchiveError::of_entry(&top.path, "it is a device, which only -a copies"));
@@ -80,8 +93,8 @@ impl Destination {
             (None, false) if self.path.ends_with(b"/") => return Err(invalid(&self.path, "is not a directory")),
             _ => &self.place.name,
         };
-        let mut unpacker = Unpacker::new(&self.place.folder, input, Purpose::Copy, preserves);
-        (unpacker.to, unpacker.from) = (to.clone(), name);
+        let mut unpacker = Unpacker::new(&self.place.folder, input, purpose, preserves);
+        (unpacker.to, unpacker.from, unpacker.confirm) = (to.clone(), name, confirm);
         unpacker.run(top)
     }
 
@@ -90,11 +103,21 @@ impl Destination {
     /// # Errors
     /// If that is no directory, or as [`Destination::receive`]. A faulty archive changes no file.
     pub fn extract(self, input: &mut dyn BufRead, preserves: bool) -> Result<()> {
+        self.extract_whole(input, preserves, &|| Ok(()))
+    }
+
+    /// As [`Destination::extract`], if `confirm` succeeds once the archive is verified.
+    ///
+    /// # Errors
+    /// As [`Destination::extract`]; that of `confirm` as [`ArchiveError::Stream`].
+    pub fn extract_whole(self, input: &mut dyn BufRead, preserves: bool, confirm: Confirm<'_>) -> Result<()> {
         if self.place.kind != Some(FileKind::Directory) {
             return Err(invalid(&self.path, "is not a directory"));
         }
         let (input, first) = Input::open(input)?;
-        Unpacker::new(&self.place.folder, input, Purpose::Extraction, preserves).run(first)
+        let mut unpacker = Unpacker::new(&self.place.folder, input, Purpose::Extraction, preserves);
+        unpacker.confirm = confirm;
+        unpacker.run(first)
     }
 }
 

@@ -18,7 +18,7 @@ use super::writer::{Member, PIECE_BYTES, Writer};
 use crate::error::is_gone;
 use crate::metadata::Handle;
 use crate::status::{FileId, FileKind, Status};
-use crate::tree::{DirHandle, join, proc_path};
+use crate::tree::{DirHandle, is_staged, join, proc_path};
 
 /// The headers of a typical entry.
 const HEADER_BYTES: u64 = 1536;
@@ -60,7 +60,7 @@ impl Packer {
             });
             if let Some((status, names)) = unless_gone(listed, &path).in_file(&below(name, &path))? {
                 self.estimated_bytes += HEADER_BYTES + status.size.min(status.allocated);
-                waiting.extend(names.iter().rev().map(|name| join(&path, name)));
+                waiting.extend(names.iter().rev().filter(|name| !is_staged(name)).map(|name| join(&path, name)));
                 tree.paths.push(path);
             }
         }

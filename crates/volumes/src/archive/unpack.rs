@@ -15,17 +15,23 @@ use rustix::io::Errno;
 use tar_reader::{Entry, Kind, display};
 
 use super::attributes::Attributes;
-use super::budget::Budget;
+use super::budget::{Budget, free_bytes};
 use super::error::{ArchiveError, InFile, Result};
 use super::input::Input;
 use super::pack::below;
 use super::staging::{Staged, Staging};
 use crate::image::InodeGoal;
 use crate::status::{FileKind, Status};
-use crate::tree::{DirHandle, check_length, is_within, parent, proc_path, random_name};
+use crate::tree::{DirHandle, STAGED, check_length, is_within, parent, proc_path, random_name};
 
 /// A block of this many zeros becomes a hole.
 const HOLE_BYTES: usize = 4096;
+
+/// A file may need this much space beyond its content.
+const OVERHEAD_BYTES: u64 = 1 << 20;
+
+/// Called before files take their places. Its error leaves them out.
+pub type Confirm<'a> = &'a dyn Fn() -> io::Result<()>;
 
 /// What an archive is unpacked for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,6 +40,8 @@ pub(super) enum Purpose {
     Volume,
     /// Each file takes its place as soon as it is complete.
     Copy,
+    /// The files take their places at the end, or earlier if there is no room for both the old and the new ones.
+    WholeCopy,
     /// No file takes its place before the whole archive is verified.
     Extraction,
 }
@@ -47,6 +55,9 @@ pub(super) struct Unpacker<'a> {
     /// Only the entries at this path of the archive are created, at the path `to`.
     pub from: Vec<u8>,
     pub to: Vec<u8>,
+    pub confirm: Confirm<'a>,
+    /// Whether a staged file is to replace another.
+    has_replacements: bool,
     /// Temporary names of empty files, by the path that each is to get.
     reserved: HashMap<Vec<u8>, Vec<u8>>,
     omitted_devices: HashSet<Vec<u8>>,
@@ -65,6 +76,8 @@ impl<'a> Unpacker<'a> {
             preserves,
             from: Vec::new(),
             to: Vec::new(),
+            confirm: &|| Ok(()),
+            has_replacements: false,
             reserved: HashMap::new(),
             omitted_devices: HashSet::new(),
             directories: BTreeMap::new(),
@@ -87,17 +100,27 @@ impl<'a> Unpacker<'a> {
             if let Some(path) = self.place(&entry.path)? {
                 self.create(path, &entry)?;
             }
-            if self.purpose != Purpose::Extraction {
-                self.staging.commit()?;
+            if !self.defers() {
+                self.commit()?;
             }
             next = self.input.next_entry()?;
         }
-        self.staging.commit()?;
+        self.commit()?;
         self.reserved.values().try_for_each(|name| self.folder.remove(name).in_file(name))?;
         self.directories.iter().rev().try_for_each(|(path, attributes)| {
             let directory = self.folder.open_beneath(path, OFlags::PATH | OFlags::DIRECTORY, 0);
             directory.and_then(|directory| attributes.apply(directory)).in_file(path)
         })
+    }
+
+    fn defers(&self) -> bool {
+        matches!(self.purpose, Purpose::WholeCopy | Purpose::Extraction)
+    }
+
+    fn commit(&mut self) -> Result<()> {
+        (self.confirm)().map_err(ArchiveError::Stream)?;
+        self.has_replacements = false;
+        self.staging.commit()
     }
 
     /// Where an entry goes; `None` if it isn't selected.
@@ -146,11 +169,17 @@ impl<'a> Unpacker<'a> {
             }
             return Ok(());
         }
-        if self.purpose == Purpose::Extraction {
+        if self.purpose == Purpose::WholeCopy
+            && self.has_replacements
+            && free_bytes(directory.as_fd()).is_ok_and(|free| free < entry.stored_bytes.saturating_add(OVERHEAD_BYTES))
+        {
+            self.commit()?;
+        }
+        if self.defers() {
             self.budget.take_memory(path.len()).in_file(&entry.path)?;
         }
-        let is_staged = is_file || self.purpose == Purpose::Extraction;
-        let temporary = is_staged.then(|| random_name(".migd-")).transpose().in_file(&entry.path)?;
+        self.has_replacements |= is_file;
+        let temporary = (is_file || self.defers()).then(|| random_name(STAGED)).transpose().in_file(&entry.path)?;
         let new = temporary.as_deref().unwrap_or(name);
         self.create_file(&directory, new, &path, entry).inspect_err(|_| {
             let _ = rustix::fs::unlinkat(&directory, new, AtFlags::empty());
@@ -203,7 +232,7 @@ impl<'a> Unpacker<'a> {
     fn make_directory(&mut self, above: &OwnedFd, name: &[u8], path: &[u8], mode: Mode) -> io::Result<()> {
         rustix::fs::mkdirat(above, name, mode)?;
         self.staging.add_directory(path);
-        if self.purpose == Purpose::Extraction { self.budget.take_memory(path.len()) } else { Ok(()) }
+        if self.defers() { self.budget.take_memory(path.len()) } else { Ok(()) }
     }
 
     /// Receives the new content of the file that is mounted at `path`.

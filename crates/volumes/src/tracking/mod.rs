@@ -112,6 +112,11 @@ impl Tracker {
         !self.is_unfit && items.iter().all(|item| self.devices.contains(&item.status.device))
     }
 
+    /// Whether anything was mounted in the tree at the last [`Tracker::take`].
+    pub fn has_mounts(&self) -> bool {
+        !self.mounts.is_empty()
+    }
+
     /// The inodes that have changed since they were sent.
     pub fn pending(&self) -> impl Iterator<Item = FileId> {
         self.pending.keys().copied()

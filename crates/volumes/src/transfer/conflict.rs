@@ -11,6 +11,7 @@ use serde_bytes::ByteBuf;
 
 use super::protocol::Examined;
 use crate::lookup::Space;
+use crate::mark::CopyState;
 use crate::root::Root;
 use crate::scan::Item;
 use crate::status::FileKind;
@@ -58,17 +59,26 @@ pub enum Conflict {
     },
 }
 
-/// Checks the target's marks and mounts. Returns the target's entries that no mark of the `owners` covers.
-pub(super) fn unmarked<'a>(
+/// The target's entries that may have data of its own.
+#[derive(Default)]
+pub(super) struct Suspects<'a> {
+    /// No mark of the volume covers these.
+    pub unmarked: Vec<&'a Item>,
+    /// Another program has changed these in a stale copy.
+    pub changed: Vec<&'a Item>,
+}
+
+/// Checks the target's marks and mounts. A changed stale copy is a conflict unless the transfer `repairs` it.
+pub(super) fn suspects<'a>(
     root: &Root,
-    owners: &[&str],
+    (owners, repairs): (&[&str], bool),
     ours: &[Item],
     theirs: &'a Examined,
-) -> Result<Vec<&'a Item>, Conflict> {
+) -> Result<Suspects<'a>, Conflict> {
     if let Some((path, _)) = theirs.marks.iter().find(|(_, mark)| !owners.contains(&&*mark.owner)) {
         return Err(Conflict::OtherVolume(root.shown(path)));
     }
-    let mut unmarked = Vec::new();
+    let mut suspects = Suspects::default();
     for (index, (point, space)) in theirs.spaces.iter().enumerate() {
         if space.is_read_only {
             return Err(Conflict::ReadOnly(root.shown(point)));
@@ -81,7 +91,10 @@ pub(super) fn unmarked<'a>(
         }
         let items = theirs.items.iter().filter(|item| file_system(&theirs.spaces, &item.path) == index);
         match theirs.marks.iter().find(|(path, _)| path == point) {
-            None => unmarked.extend(items),
+            None => suspects.unmarked.extend(items),
+            Some((_, mark)) if repairs && mark.state == CopyState::Stale => {
+                suspects.changed.extend(mark.changes(point, items))
+            }
             Some((_, mark)) => {
                 if let Some(changed) = mark.first_change(point, items) {
                     return Err(Conflict::Changed(root.shown(&changed.path)));
@@ -89,7 +102,7 @@ pub(super) fn unmarked<'a>(
             }
         }
     }
-    Ok(unmarked)
+    Ok(suspects)
 }
 
 /// The index of the innermost file system that contains a path.

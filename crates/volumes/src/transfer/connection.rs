@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, Instant};
 
+use super::pause::PauseLimit;
 use super::protocol::{Change, Failure, Request, Response};
 use crate::error::{Result, Side, StorageError};
 use crate::v1::protocol::{receive, send};
@@ -16,9 +17,6 @@ pub(super) const BUFFER_BYTES: usize = 256 << 10;
 const PING_BYTES: u64 = 32 << 20;
 /// The most that [`Connection::hold_back`] keeps in memory.
 const HELD_BYTES_MAX: usize = 32 << 20;
-/// A pause with no more steps (files, blocks and writes) and bytes than these is long only because the machine is busy.
-/// Ending it wouldn't make the next one shorter.
-const LITTLE_WORK: (u32, usize) = (256, 2 << 20);
 /// Time between two progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -53,34 +51,6 @@ struct Counted {
     /// See [`Connection::hold_back`].
     held: Option<Vec<u8>>,
     pause: Option<PauseLimit>,
-}
-
-/// See [`Transfer::limit_capture`](super::Transfer::limit_capture).
-pub(super) struct PauseLimit {
-    deadline: Option<Instant>,
-    steps: u32,
-    /// `None` once it has been called.
-    end: Option<Box<dyn FnOnce() + Send>>,
-}
-
-impl PauseLimit {
-    pub fn new(deadline: Option<Instant>, end: Box<dyn FnOnce() + Send>) -> PauseLimit {
-        PauseLimit { deadline, steps: 0, end: Some(end) }
-    }
-
-    fn end(&mut self) {
-        if let Some(end) = self.end.take() {
-            end();
-        }
-    }
-
-    fn step(&mut self, held_bytes: usize) {
-        self.steps = self.steps.saturating_add(1);
-        let is_much = self.steps > LITTLE_WORK.0 || held_bytes > LITTLE_WORK.1;
-        if is_much && self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-            self.end();
-        }
-    }
 }
 
 impl Connection {
@@ -120,7 +90,7 @@ impl Connection {
 
     /// Whether that limit has ended the pause.
     pub fn has_ended_pause(&self) -> bool {
-        self.stream.get_ref().pause.as_ref().is_some_and(|pause| pause.end.is_none())
+        self.stream.get_ref().pause.as_ref().is_some_and(PauseLimit::has_ended)
     }
 
     pub fn change(&mut self, change: Change) -> Result<()> {
@@ -137,8 +107,6 @@ impl Connection {
             (self.progress)(sent);
         }
         if !self.is_paced {
-            let Counted { held, pause, .. } = self.stream.get_mut();
-            pause.iter_mut().for_each(|pause| pause.step(held.as_ref().map_or(0, Vec::len)));
             return Ok(());
         }
         (self.pacer)(bytes).map_err(StorageError::Cancelled)
@@ -209,7 +177,7 @@ impl Write for Counted {
 
     fn flush(&mut self) -> io::Result<()> {
         // The job must not wait for the link.
-        self.pause.iter_mut().for_each(PauseLimit::end);
+        self.pause.iter().for_each(PauseLimit::end);
         self.stream.write_all(&self.held.take().unwrap_or_default())?;
         self.stream.flush()
     }

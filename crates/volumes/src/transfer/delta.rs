@@ -28,11 +28,16 @@ pub(super) struct Source<'a> {
     pub status: &'a Status,
     /// The only ranges in which the content may differ from the target's, if they are known.
     pub changed: Option<&'a Ranges>,
+    /// Whether the copy gets the file's flags.
+    pub has_flags: bool,
 }
 
 impl Source<'_> {
     fn metadata(&self) -> Result<Metadata> {
         let mut metadata = Metadata::read(&Handle::Open(self.file), self.status).at(|| self.root.shown(self.path))?;
+        if self.has_flags {
+            metadata = metadata.with_flags(self.file).at(|| self.root.shown(self.path))?;
+        }
         if self.root.image.is_some() {
             metadata.forget_overlay_origin();
         }
@@ -53,7 +58,7 @@ pub(super) fn release(
     blocks: &mut Blocks,
     connection: &mut Connection,
 ) -> Result<()> {
-    let Source { root, path, file, status, changed } = *source;
+    let Source { root, path, file, status, changed, .. } = *source;
     let (shown, block_bytes) = (|| root.shown(path), blocks.block_bytes());
     let size = before.size.min(status.size.next_multiple_of(block_bytes));
     let windows = changed.map_or_else(|| vec![0..status.size; 1], |changed| changed.blocks(block_bytes, status.size));
@@ -99,7 +104,7 @@ pub(super) fn send(
     connection: &mut Connection,
     round: &mut Round,
 ) -> Result<Summary> {
-    let Source { root, path, file, status, changed } = *source;
+    let Source { root, path, file, status, changed, .. } = *source;
     let shown = || root.shown(path);
     let metadata = source.metadata()?;
     let block_bytes = blocks.block_bytes();

@@ -12,16 +12,19 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
+use super::names::Names;
 use super::protocol::{Change, LinkTo, TreeId};
 use super::replica::{Replica, Replicas};
+use super::reserve::Loan;
 use crate::content::{BlockSize, Blocks};
 use crate::disk::DiskUsage;
 use crate::error::{At, Result, StorageError};
+use crate::image::Image;
 use crate::lookup::Space;
 use crate::ranges::Ranges;
 use crate::status::{FileId, FileKind};
 use crate::storage::Location;
-use crate::tree::proc_path;
+use crate::tree::{last_name, proc_path};
 
 const PAGE_BYTES: u64 = 4096;
 /// The share of one range in an extent tree whose nodes are half full.
@@ -30,6 +33,15 @@ const EXTENT_BYTES: u64 = 24;
 const INLINE_BYTES: usize = 59;
 /// Covers the rounding of the above to whole blocks.
 const SLACK_BYTES: u64 = 64 << 10;
+
+/// How much room the changes must have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Room {
+    /// Enough for the most that they can need, while other programs write to the disk.
+    Ample,
+    /// Enough for their whole blocks. A job must be able to leave its node whenever it could without a standby copy.
+    Bare,
+}
 
 /// Space on a file system.
 #[derive(Debug, Clone, Copy, Default)]
@@ -41,14 +53,14 @@ pub(super) struct Amount {
 impl Amount {
     /// Adds the most that a change can need.
     pub fn add(&mut self, change: &Change) {
-        let entry = |path: &[u8]| 2 * (12 + path.rsplit(|byte| *byte == b'/').next().map_or(0, <[u8]>::len) as u64);
+        let entry = |path: &[u8]| 2 * (12 + last_name(path).len() as u64);
         let block_if = |is_needed| if is_needed { PAGE_BYTES } else { 0 };
         let (bytes, inodes) = match change {
             Change::Create { path, kind, symlink, .. } => {
                 (entry(path) + block_if(*kind == FileKind::Directory || symlink.len() > INLINE_BYTES), 1)
             }
             Change::Open { path, create: Some(_), .. } => (entry(path), 1),
-            Change::Link { path, .. } => (entry(path), 0),
+            Change::Link { path, .. } | Change::Rename { to: path, .. } => (entry(path), 0),
             Change::Write { at, length } | Change::Allocate { at, length } => {
                 (size(&pages(*at, *length)).saturating_add(EXTENT_BYTES), 0)
             }
@@ -77,9 +89,10 @@ pub(super) struct Ledger<'a> {
     disk: u64,
     files: Vec<Usage>,
     /// Positions in `files`.
-    names: HashMap<(TreeId, Vec<u8>), usize>,
+    names: Names<usize>,
     inodes: HashMap<FileId, usize>,
     open: HashMap<TreeId, usize>,
+    room: Room,
 }
 
 struct Balance {
@@ -106,22 +119,22 @@ struct Usage {
 
 impl<'a> Ledger<'a> {
     /// Measures the free space for the trees, and for the journal at this path.
-    pub fn new(replicas: &'a Replicas<'a>, journal: &Path) -> Result<Ledger<'a>> {
-        let own = File::open(journal).and_then(|file| Balance::of(&file, journal.with_file_name(""), false));
+    pub fn new(replicas: &'a Replicas<'a>, journal: &Path, room: Room) -> Result<Ledger<'a>> {
+        let own = File::open(journal).and_then(|file| Balance::of(&file, journal.with_file_name(""), None, room));
         let own = own.at(|| journal.to_owned())?;
         let disk = own.free.device;
         let (mut balances, mut devices) = (HashMap::from([(disk, own)]), HashMap::new());
         for (id, replica) in replicas.iter().filter(|(_, replica)| replica.is_consistent) {
             let root = &replica.root;
             for point in replica.mount_roots() {
-                let measure = |it| Balance::of(&it, root.shown(point), root.image.is_some());
+                let measure = |it| Balance::of(&it, root.shown(point), root.image.as_ref(), room);
                 let balance = root.folder.descend(point).and_then(measure).at(|| root.shown(point))?;
                 devices.insert((*id, point), balance.free.device);
                 balances.entry(balance.free.device).or_insert(balance);
             }
         }
         let (files, names, inodes, open) = Default::default();
-        Ok(Ledger { replicas, balances, devices, disk, files, names, inodes, open })
+        Ok(Ledger { replicas, balances, devices, disk, files, names, inodes, open, room })
     }
 
     /// Whether each file system has room for this much.
@@ -138,7 +151,7 @@ impl<'a> Ledger<'a> {
         let index = match change {
             Change::Remove { path } => {
                 let Some(index) = self.find(id, replica, path)? else { return Ok(()) };
-                self.names.remove(&(id, path.to_vec()));
+                self.names.added.remove(&(id, path.to_vec()));
                 let file = &mut self.files[index];
                 file.links = file.links.saturating_sub(1);
                 if file.links == 0 {
@@ -149,11 +162,15 @@ impl<'a> Ledger<'a> {
             Change::Create { path, .. } => self.create(id, replica, path)?,
             Change::Link { path, to: LinkTo::Path(from) } => {
                 let index = self.require(id, replica, from)?;
-                self.names.insert((id, path.to_vec()), index);
+                self.names.added.insert((id, path.to_vec()), index);
                 self.files[index].links += 1;
                 index
             }
             Change::SetMetadata { path, .. } => self.require(id, replica, path)?,
+            Change::Rename { from, to } => {
+                self.names.rename(id, from, to);
+                self.require(id, replica, to)?
+            }
             Change::Open { path, create, size } => {
                 let index =
                     if create.is_some() { self.create(id, replica, path)? } else { self.require(id, replica, path)? };
@@ -186,7 +203,11 @@ impl<'a> Ledger<'a> {
         };
         let file = &mut self.files[index];
         // A directory entry's space belongs to its directory, which never shrinks.
-        file.bytes += need.bytes - need.bytes.rem_euclid(PAGE_BYTES.into());
+        let blocks = need.bytes - need.bytes.rem_euclid(PAGE_BYTES.into());
+        file.bytes += blocks;
+        if self.room == Room::Bare {
+            need.bytes = blocks;
+        }
         let device = file.device;
         self.charge(device, need, overwritten)?;
         if matches!(&replica.spec.location, Location::Image(image) if !image.preallocated) {
@@ -218,16 +239,17 @@ impl<'a> Ledger<'a> {
 
     fn create(&mut self, id: TreeId, replica: &'a Replica, path: &[u8]) -> Result<usize> {
         let device = self.device(id, replica, path)?;
-        self.names.insert((id, path.to_vec()), self.files.len());
+        self.names.added.insert((id, path.to_vec()), self.files.len());
         self.files.push(Usage { device, links: 1, size: 0, bytes: 0, origin: None, allocated: Ranges::default() });
         Ok(self.files.len() - 1)
     }
 
     /// A name that no change has touched is looked up in the unchanged tree.
     fn find(&mut self, id: TreeId, replica: &'a Replica, path: &[u8]) -> Result<Option<usize>> {
-        if let Some(index) = self.names.get(&(id, path.to_vec())) {
+        if let Some(index) = self.names.added.get(&(id, path.to_vec())) {
             return Ok(Some(*index));
         }
+        let path = &self.names.original(id, path);
         let Some(status) = replica.root.status(path)? else { return Ok(None) };
         let device = self.device(id, replica, path)?;
         let index = *self.inodes.entry(status.id()).or_insert(self.files.len());
@@ -249,18 +271,21 @@ impl<'a> Ledger<'a> {
 }
 
 impl Balance {
-    fn of(file: &impl AsFd, shown: PathBuf, is_image: bool) -> io::Result<Balance> {
+    fn of(file: &impl AsFd, shown: PathBuf, image: Option<&Image>, room: Room) -> io::Result<Balance> {
         // linux/magic.h
         const BTRFS_ZFS: [i64; 2] = [0x9123_683e, 0x2fc1_2fc1];
         // Other programs write to a disk meanwhile. One that reports no size needs no margin.
-        let margin_bytes = DiskUsage::of(&proc_path(file)).ok().filter(|_| !is_image).map_or(0, |it| it.margin_bytes());
+        let disk = DiskUsage::of(&proc_path(file)).ok().filter(|_| image.is_none());
+        let margin_bytes = if room == Room::Bare { 0 } else { disk.map_or(0, |it| it.margin_bytes()) + SLACK_BYTES };
+        let mut free = Space::of(file)?;
+        free.bytes += image.map_or(0, Loan::available_bytes);
         let copies_on_write = BTRFS_ZFS.contains(&rustix::fs::fstatfs(file)?.f_type);
         let (used, peak) = Default::default();
-        Ok(Balance { shown, free: Space::of(file)?, margin_bytes, copies_on_write, used, peak })
+        Ok(Balance { shown, free, margin_bytes, copies_on_write, used, peak })
     }
 
     fn shortage(&self, Amount { bytes, inodes }: Amount) -> Option<String> {
-        let free = self.free.bytes.saturating_sub(self.margin_bytes + SLACK_BYTES);
+        let free = self.free.bytes.saturating_sub(self.margin_bytes);
         if bytes > i128::from(free) {
             return Some(format!("{} MB, and {} MB are free", bytes / 1_000_000 + 1, free / 1_000_000));
         }

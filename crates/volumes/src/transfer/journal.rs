@@ -5,8 +5,8 @@
 //!
 //! # Invariants
 //!
-//! * A run of removals can be repeated from its start, and so can a run of other changes, but not a mixture. So the trees
-//!   are synced between two runs, and the commit file records where the next one starts.
+//! * A run of removals can be repeated from its start, and so can a run of other changes, but not a mixture. A rename is
+//!   a run of its own. So the trees are synced between two runs, and the commit file records where the next one starts.
 //! * A journal is committed only if it [fits](super::fit).
 //! * A commit file is durably gone before anything else changes its trees.
 
@@ -21,13 +21,14 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use super::connection::BUFFER_BYTES;
-use super::fit::{Amount, Ledger};
+use super::fit::{Amount, Ledger, Room};
+use super::names::Names;
 use super::protocol::{Change, LinkTo, TreeId, TreeSpec};
 use super::replica::{ExaminedTree, Replica, Replicas};
 use crate::content::BlockSize;
 use crate::disk::DiskUsage;
 use crate::error::{At, Result, StorageError};
-use crate::mark::CopyState;
+use crate::mark::{CopyState, Sealing};
 use crate::status::{FileKind, Time};
 use crate::storage::{Storage, create_private_dir};
 use crate::tree::join;
@@ -47,7 +48,7 @@ pub(super) struct Journal {
     /// The most that the changes can need.
     demand: Amount,
     /// For each name that the changes link, the name that its file has in the unchanged tree.
-    origins: HashMap<(TreeId, ByteBuf), ByteBuf>,
+    origins: Names<Vec<u8>>,
     /// The temporary names of renamed files, by slot.
     stashed: HashMap<u64, ByteBuf>,
 }
@@ -60,6 +61,24 @@ struct Commit {
     as_of: Time,
     /// The offset in the journal up to which the changes are durable in the trees.
     applied: u64,
+}
+
+/// The kinds of changes that can be repeated together.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Run {
+    Removals,
+    Rename,
+    Others,
+}
+
+impl Run {
+    fn of(change: &Change) -> Run {
+        match change {
+            Change::Remove { .. } => Run::Removals,
+            Change::Rename { .. } => Run::Rename,
+            _ => Run::Others,
+        }
+    }
 }
 
 impl Journal {
@@ -98,15 +117,19 @@ impl Journal {
             }
             change => change,
         };
-        if let Change::Link { path, to: LinkTo::Path(from) } = &change {
-            self.origins.insert((id, path.clone()), self.origin(id, from));
+        match &change {
+            Change::Link { path, to: LinkTo::Path(from) } => {
+                drop(self.origins.added.insert((id, path.to_vec()), self.origin(id, from)))
+            }
+            Change::Rename { from, to } => self.origins.rename(id, from, to),
+            _ => {}
         }
         self.write(id, &change, data).at(|| self.path.clone())
     }
 
     /// The name in the unchanged tree of a file whose content has no changes yet.
-    pub fn origin(&self, id: TreeId, path: &ByteBuf) -> ByteBuf {
-        self.origins.get(&(id, path.clone())).unwrap_or(path).clone()
+    pub fn origin(&self, id: TreeId, path: &[u8]) -> Vec<u8> {
+        self.origins.added.get(&(id, path.to_vec())).cloned().unwrap_or_else(|| self.origins.original(id, path))
     }
 
     /// Makes the changes so far durable, so that little is left for the commit.
@@ -119,7 +142,8 @@ impl Journal {
         &mut self,
         replicas: &mut Replicas<'_>,
         (state, as_of): (CopyState, Time),
-        on_commit: &mut dyn FnMut(Time),
+        room: Room,
+        on_commit: &dyn Fn(Time),
     ) -> Result<()> {
         if self.is_empty && replicas.values().all(|replica| replica.is_consistent) {
             replicas.values_mut().try_for_each(|replica| replica.reach_point(state, as_of))?;
@@ -130,18 +154,18 @@ impl Journal {
         self.sync()?;
         // The trees without an earlier point have been changed directly.
         replicas.values_mut().try_for_each(|replica| replica.sync(false))?;
-        self.require_fit(replicas)?;
+        self.require_fit(replicas, room)?;
         let trees = replicas.iter().map(|(id, replica)| (*id, replica.spec.clone())).collect();
         let commit = Commit { trees, as_of, applied: 0 };
         commit.write(&self.path)?;
         on_commit(as_of);
         commit.apply(&self.path, replicas, state, false)?;
-        (self.is_empty, self.demand, self.origins) = (true, Amount::default(), HashMap::new());
+        (self.is_empty, self.demand, self.origins) = (true, Amount::default(), Names::default());
         self.file.rewind().and_then(|()| self.file.get_ref().set_len(0)).at(|| self.path.clone())
     }
 
-    fn require_fit(&self, replicas: &Replicas<'_>) -> Result<()> {
-        let mut ledger = Ledger::new(replicas, &self.path)?;
+    fn require_fit(&self, replicas: &Replicas<'_>, room: Room) -> Result<()> {
+        let mut ledger = Ledger::new(replicas, &self.path, room)?;
         if ledger.has_room(self.demand) {
             return Ok(());
         }
@@ -194,7 +218,7 @@ impl Commit {
         let mut file = BufReader::with_capacity(BUFFER_BYTES, File::open(journal).at(failed)?);
         file.seek(SeekFrom::Start(self.applied)).at(failed)?;
         replicas.values_mut().try_for_each(|replica| replica.begin())?;
-        let (mut data, mut was_removal) = (Vec::new(), None);
+        let (mut data, mut former) = (Vec::new(), None);
         loop {
             let offset = file.stream_position().at(failed)?;
             let Some((id, change)) = receive::<(TreeId, Change)>(&mut file).at(failed)? else { break };
@@ -202,15 +226,15 @@ impl Commit {
                 data.resize(length.min(BlockSize::MAX.bytes()) as usize, 0);
                 file.read_exact(&mut data).at(failed)?;
             }
-            let is_removal = matches!(change, Change::Remove { .. });
-            if was_removal.replace(is_removal).is_some_and(|was| was != is_removal) {
+            let run = Run::of(&change);
+            if former.replace(run).is_some_and(|former| former != run || run == Run::Rename) {
                 replicas.values_mut().try_for_each(|replica| replica.sync(false))?;
                 self.applied = offset;
                 self.write(journal)?;
             }
             let replica = replicas.get_mut(&id).ok_or_else(StorageError::unexpected)?;
             if let Some(change) = if is_repeated { replica.remainder(change)? } else { Some(change) } {
-                replica.apply(change, &data)?;
+                replica.apply(&change, &data)?;
             }
         }
         replicas.values_mut().try_for_each(|replica| replica.sync(false))?;
@@ -253,7 +277,9 @@ fn complete(storage: &Arc<Storage>, journal: &Path, locked: &str) -> Result<()> 
         if tree.mark()?.is_none_or(|mark| mark.owner != spec.owner) {
             return Err(io::ErrorKind::NotFound).at(|| storage.path(&spec.location).unwrap_or_default());
         }
-        opened.push((*id, tree.accept(storage)?));
+        let mut replica = tree.accept(storage, None)?;
+        replica.set_sealing(Sealing::Sealed)?;
+        opened.push((*id, replica));
     }
     commit.apply(journal, &mut opened.iter_mut().map(|(id, replica)| (*id, replica)).collect(), CopyState::Stale, true)
 }

@@ -19,11 +19,13 @@ use serde_bytes::ByteBuf;
 use super::connection::Connection;
 use super::model::{Difference, Inode, Model};
 use super::protocol::{Change, LinkTo, Request, Response, Summary, TreeId, TreeSpec};
-use super::scope::{self, Paths};
-use super::{Round, delta};
+use super::scope::{Paths, Scanner};
+use super::{Round, delta, renames};
+use crate::by_inode;
 use crate::content::{self, Blocks};
 use crate::error::{At, Result, StorageError, busy, is_gone};
 use crate::leases::Leases;
+use crate::mark::Sealing;
 use crate::metadata::{Handle, Metadata};
 use crate::ranges::WHOLE;
 use crate::root::{Root, is_marked};
@@ -58,6 +60,14 @@ pub(super) struct Mirror {
     blocks: Blocks,
     /// Whether the target journals the changes, so that the birth times can't precede the content.
     pub is_journaled: bool,
+    /// Whether the target gets the files' flags.
+    pub copies_flags: bool,
+    /// Whether the target can rename directories.
+    pub can_rename: bool,
+    /// Whether entries are reached by their inodes: see [`renames`].
+    is_pinning: bool,
+    /// The target's files to save before the first round.
+    pub to_rescue: Vec<ByteBuf>,
     /// Whether at least one round has run.
     pub has_begun: bool,
     /// When the most recent round began.
@@ -148,6 +158,10 @@ impl Mirror {
             tracker: None,
             write_tracking: HashMap::new(),
             is_journaled: false,
+            copies_flags: false,
+            can_rename: false,
+            is_pinning: false,
+            to_rescue: Vec::new(),
             has_begun: false,
             scanned: Time::now(),
             is_complete: false,
@@ -160,7 +174,8 @@ impl Mirror {
         if self.root.image.is_none() || self.is_journaled {
             return Ok(());
         }
-        let (scanned, mut items, touched) = (Time::now(), self.root.scan(&self.spec.selection)?, BTreeSet::new());
+        let (scanned, mut items, touched) =
+            (Time::now(), self.root.scan_settled(&self.spec.selection)?, BTreeSet::new());
         drop_repeated(&mut items);
         let mut pass = Pass {
             connection,
@@ -184,7 +199,7 @@ impl Mirror {
             return Ok(());
         }
         connection.queue(&Request::Select(self.id))?;
-        connection.confirm(&birth_times_of(&self.root.scan(&self.spec.selection)?))
+        connection.confirm(&birth_times_of(&self.root.scan_settled(&self.spec.selection)?))
     }
 
     /// About how many bytes it takes to send all files again.
@@ -208,7 +223,12 @@ impl Mirror {
     pub fn track(&mut self, spare: &Path) {
         if matches!(self.spec.selection, Selection::AllExcept(_)) {
             match Tracker::start(&self.root, &self.mount_roots, spare) {
-                Ok(tracker) => self.tracker = Some(tracker),
+                Ok(tracker) => {
+                    // An inode number doesn't tell through which mount the job sees a file.
+                    let has_mounts = !self.root.mounts().is_ok_and(|mounts| mounts.is_empty());
+                    self.is_pinning = self.can_rename && !has_mounts && by_inode::is_available(&self.root.folder);
+                    self.tracker = Some(tracker);
+                }
                 Err(error) => self.stop_tracking(&error),
             }
         }
@@ -217,7 +237,8 @@ impl Mirror {
     /// Sends what has changed. After a last round, during which nothing may write to the tree, both sides are equal.
     pub fn round(&mut self, connection: &mut Connection, is_last: bool, round: &mut Round) -> Result<()> {
         let scanned = Time::now();
-        let (mut items, scope) = self.scan()?;
+        connection.queue(&Request::Select(self.id))?;
+        let (mut items, scope) = self.scan(connection)?;
         round.scanned += items.len() as u64;
         let is_walk = scope.is_none();
         let mut pass = Pass {
@@ -230,14 +251,13 @@ impl Mirror {
             leases: None,
             touched: BTreeSet::new(),
         };
-        if self.root.image.is_some() && !is_last {
+        if self.root.image.is_some() && (!is_last || pass.connection.has_ended_pause()) {
             drop_repeated(&mut items);
         }
         let has_many_changes = !is_walk && !is_last && items.len() > MANY_CHANGED_FILES;
         if has_many_changes || !self.has_begun && items.len() > MANY_FILES {
             self.root.sync()?;
         }
-        pass.connection.queue(&Request::Select(self.id))?;
         let difference = self.model.compare(&items, scope.as_ref(), |status| is_unchanged(&self.known, status));
         let files = self.changed_files(&pass, &items, &difference);
         for batch in files.chunks(HASH_BATCH) {
@@ -266,22 +286,37 @@ impl Mirror {
     /// Marks the source's tree as stale since its last round. The job may have written on the target by now.
     pub fn leave(&self) -> Result<()> {
         let mut marked = self.marked.iter().rev().filter(|_| self.leaves_copy);
-        marked
-            .try_for_each(|path| self.root.mark_at(path, &self.spec.owner, |it, file| it.set_stale(file, self.scanned)))
+        marked.try_for_each(|path| {
+            self.root.mark_at(path, &self.spec.owner, |it, file| it.set_stale(file, self.scanned, Sealing::Sealed))
+        })
     }
 
-    /// Lists the entries that may have changed. Unless these are all, also returns the paths that were looked at.
-    fn scan(&mut self) -> Result<(Vec<Item>, Option<Paths>)> {
-        let Mirror { root, spec, model, marked, .. } = self;
+    /// Renames the target's directories like the source's, and lists the entries that may have changed otherwise. Unless
+    /// these are all, also returns the paths that were looked at.
+    fn scan(&mut self, connection: &mut Connection) -> Result<(Vec<Item>, Option<Paths>)> {
+        let Mirror { root, spec, model, marked, known, .. } = self;
         if let Some(tracker) = &mut self.tracker
-            && let Some(entries) = tracker.take(root, |file| model.paths_of(file).next().is_some())
+            && let Some(mut entries) = tracker.take(root, |file| model.names_of(file).next().is_some())
         {
-            let scope = scope::scan(root, &spec.selection, model, marked, &entries, tracker.pending())?;
+            self.is_pinning &= !tracker.has_mounts();
+            let mut followed = self.is_pinning.then(|| renames::follow(root, model, &mut entries)).transpose()?;
+            if let Some(followed) = &mut followed {
+                followed.changes.drain(..).try_for_each(|change| connection.change(change))?;
+                // Their mtimes have changed on the target.
+                followed
+                    .parents
+                    .iter()
+                    .for_each(|id| drop(known.remove(&Inode { id: *id, kind: FileKind::Directory })));
+            }
+            let confirmed = followed.as_ref().map(|followed| &followed.confirmed);
+            let scanner = Scanner { root, selection: &spec.selection, model, mount_roots: marked, confirmed };
+            let mut scope = scanner.scan(&entries, tracker.pending())?;
             if tracker.covers(&scope.items) {
+                scope.items.retain(|item| !item.is_staged());
                 return Ok((scope.items, Some(scope.paths)));
             }
         }
-        let items = root.scan(&spec.selection)?;
+        let items = root.scan_settled(&spec.selection)?;
         if self.tracker.as_ref().is_some_and(|tracker| !tracker.covers(&items)) {
             self.stop_tracking(&"it has a new mount, or a file with data journaling or DAX");
         }
@@ -289,7 +324,7 @@ impl Mirror {
     }
 
     fn stop_tracking(&mut self, reason: &dyn std::fmt::Display) {
-        self.tracker = None;
+        (self.tracker, self.is_pinning) = (None, false);
         let tree = self.root.shown(&[]);
         tracing::info!(?tree, %reason, "can't track changes; each round compares the whole tree");
     }
@@ -319,8 +354,8 @@ impl Mirror {
         let Some(Known { settled, summary: Some(before) }) = self.known.get_mut(&inode) else { return Ok(()) };
         *settled = None;
         let ranges = self.tracker.as_mut().and_then(|tracker| tracker.ranges(&file, &status));
-        let source =
-            delta::Source { root: &self.root, path: &item.path, file: &file, status: &status, changed: ranges };
+        let (root, path, has_flags) = (&self.root, &item.path[..], self.copies_flags);
+        let source = delta::Source { root, path, file: &file, status: &status, changed: ranges, has_flags };
         delta::release(&source, (changed.theirs(), before), &mut self.blocks, pass.connection)
     }
 
@@ -455,7 +490,8 @@ impl Mirror {
         });
         // The `ctime` may stem from a write whose range is not yet pending.
         let settled = settled.filter(|_| changed.is_none());
-        let source = delta::Source { root: &self.root, path: &item.path, file: &file, status: &status, changed };
+        let (root, path, has_flags) = (&self.root, &item.path[..], self.copies_flags);
+        let source = delta::Source { root, path, file: &file, status: &status, changed, has_flags };
         let summary = delta::send(&source, before, &mut self.blocks, pass.connection, pass.round)?;
         self.known.insert(inode, Known { settled, summary: Some(summary) });
         if let Some(tracker) = self.tracker.as_mut().filter(|_| is_tracked) {
@@ -473,12 +509,23 @@ impl Mirror {
         self.unless_gone(pass, &item.path, self.open(item, OFlags::RDONLY | OFlags::NOATIME | OFlags::NOCTTY))
     }
 
-    /// Opens an entry. Fails with `ENOENT` if its path now refers to another inode.
-    fn open(&self, item: &Item, flags: OFlags) -> io::Result<(File, Status)> {
-        let file = File::from(self.root.folder.open_beneath(&item.path, flags, 0)?);
-        match Status::of(&file)? {
-            status if Inode::of(&status) == Inode::of(&item.status) => Ok((file, status)),
+    /// Opens an entry. Fails with `ENOENT` if its path now refers to another inode, unless it can be reached by its own.
+    fn open(&self, Item { path, status }: &Item, flags: OFlags) -> io::Result<(File, Status)> {
+        let verify = |file: File| match Status::of(&file)? {
+            found if Inode::of(&found) == Inode::of(status) => Ok((file, found)),
             _ => Err(rustix::io::Errno::NOENT.into()),
+        };
+        match self.root.folder.open_beneath(path, flags, 0).map(File::from).and_then(verify) {
+            Err(error) if self.is_pinning && is_gone(&error) => {
+                let (pinned, _) = by_inode::pin(&self.root.folder, status.id(), status.born)?.ok_or(error)?;
+                let (pinned, found) = verify(pinned)?;
+                if flags.contains(OFlags::PATH) {
+                    return Ok((pinned, found));
+                }
+                let flags = flags | OFlags::NONBLOCK | OFlags::CLOEXEC;
+                verify(rustix::fs::open(proc_path(&pinned), flags, rustix::fs::Mode::empty())?.into())
+            }
+            opened => opened,
         }
     }
 
@@ -506,7 +553,12 @@ impl Mirror {
 
     fn send_metadata(&mut self, pass: &mut Pass<'_>, item @ Item { path, status }: &Item) -> Result<()> {
         let pinned = self.open(item, OFlags::PATH);
-        let read = pinned.and_then(|(pinned, _)| Metadata::read(&Handle::Path(proc_path(&pinned)), status));
+        let read = pinned.and_then(|(pinned, _)| match Metadata::read(&Handle::Path(proc_path(&pinned)), status)? {
+            read if self.copies_flags && status.kind == FileKind::Directory => {
+                read.with_flags(&File::open(proc_path(&pinned))?)
+            }
+            read => Ok(read),
+        });
         let metadata = self.unless_gone(pass, path, read)?;
         let settled = (metadata.is_some() && status.is_settled(pass.scanned)).then_some((status.changed, status.size));
         self.known.insert(Inode::of(status), Known { settled, summary: None });

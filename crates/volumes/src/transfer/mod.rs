@@ -7,15 +7,18 @@
 //! | --- | --- |
 //! | `protocol`, `connection` | the messages, and the source's end of the connection |
 //! | `conflict` | whether the target's tree may be overwritten, and whether there is space |
-//! | `mirror`, `scope`, `model`, `delta` | the source's side of a tree: change detection, renames and links, block differences |
+//! | `mirror`, `scope`, `renames`, `model`, `delta` | the source's side of a tree: change detection, renames and links, block differences |
 //! | `identity` | the device number and birth times that an image has on the target |
 //! | `receiver`, `replica`, `stash` | the target's side of the transfer, and of a tree |
-//! | `standby`, `journal`, `fit` | the two sides of a transfer that keeps a standby copy, and whether its changes fit |
+//! | `standby`, `pause` | the source's side of a transfer that keeps a standby copy, and the limit of its pauses |
+//! | `journal`, `fit`, `names`, `reserve` | the target's side of it, and whether its changes fit |
+//! | `guard`, `repair` | notice and undo the changes that other programs make to the target's tree |
 //!
 //! # Invariants
 //!
 //! * Planning changes nothing at the target.
-//! * Data that exists only on the target is never overwritten.
+//! * Data that exists only on the target is never overwritten, unless it was saved elsewhere.
+//! * A point or a last round fails if another program has changed the target's tree.
 //! * When a round returns, its changes are durable at the target. A tree is marked as partial from before its first
 //!   change until then.
 //! * An aborted transfer leaves nothing that it has created.
@@ -24,13 +27,19 @@ mod conflict;
 mod connection;
 mod delta;
 mod fit;
+mod guard;
 mod identity;
 mod journal;
 mod mirror;
 mod model;
+mod names;
+mod pause;
 mod protocol;
 mod receiver;
+mod renames;
+mod repair;
 mod replica;
+mod reserve;
 mod scope;
 mod standby;
 mod stash;
@@ -47,7 +56,7 @@ use serde_bytes::ByteBuf;
 pub use conflict::Conflict;
 pub use identity::TargetIdentity;
 pub use journal::recover;
-pub use receiver::{Undecided, serve, serve_standby};
+pub use receiver::{StandbyEvent, Undecided, serve, serve_standby};
 pub use standby::Backlog;
 
 use crate::content::{BlockSize, Digest};
@@ -67,7 +76,7 @@ use mirror::Mirror;
 use protocol::{Examined, Request, Response, TreeId, TreeSpec};
 use standby::{Journaling, Points};
 
-/// Files whose digests are compared in one request; the first difference ends the comparison.
+/// Files whose digests are compared in one request.
 const COMPARE_BATCH: usize = 256;
 /// A round that is shorter than this leaves little for a pause.
 const SHORT_ROUND: Duration = Duration::from_millis(30);
@@ -101,6 +110,9 @@ pub struct Transfer {
     outdated_bytes: u64,
     tracks_changes: bool,
     has_earlier_target: bool,
+    has_target_of_0_5: bool,
+    repairs: bool,
+    rescued: Vec<PathBuf>,
     flagged: Option<PathBuf>,
     journaling: Journaling,
     points: Points,
@@ -121,6 +133,9 @@ impl Transfer {
             outdated_bytes: 0,
             tracks_changes: true,
             has_earlier_target: false,
+            has_target_of_0_5: false,
+            repairs: false,
+            rescued: Vec::new(),
             flagged: None,
             journaling: Journaling::None,
             points: Points::default(),
@@ -129,7 +144,12 @@ impl Transfer {
 
     /// Restricts the transfer to the requests that a target of release 0.3 knows.
     pub fn assume_earlier_target(&mut self) {
-        self.has_earlier_target = true;
+        (self.has_earlier_target, self.has_target_of_0_5) = (true, true);
+    }
+
+    /// Restricts the transfer to what a target of release 0.5 knows: no flags, renames, seals or repairs.
+    pub fn assume_target_of_0_5(&mut self) {
+        self.has_target_of_0_5 = true;
     }
 
     /// Looks up paths on the target.
@@ -191,7 +211,7 @@ impl Transfer {
     /// Whether both nodes have a regular file with the same content at this path.
     pub fn is_equal(&mut self, path: &Path) -> Result<bool> {
         let storage = Arc::clone(&self.storage);
-        Ok(self.first_unequal(None, &[bytes(path)], |_| storage.digest(path))?.is_none())
+        Ok(self.unequal(None, &[bytes(path)], 1, |_| storage.digest(path))?.is_empty())
     }
 
     /// Whether the directory `theirs` on the target has the same entries as `ours`, by [`Status::is_alike`]. The target
@@ -226,23 +246,27 @@ impl Transfer {
         Ok(false)
     }
 
-    /// The index of the first of these files whose content differs. Both nodes read at the same time.
-    fn first_unequal(
+    /// The indexes of these files whose content differs, until `enough` are found. Both nodes read at the same time.
+    fn unequal(
         &mut self,
         tree: Option<TreeId>,
         paths: &[ByteBuf],
+        enough: usize,
         digest: impl Fn(&[u8]) -> Result<Option<Digest>>,
-    ) -> Result<Option<usize>> {
+    ) -> Result<Vec<usize>> {
+        let mut found = Vec::new();
         for (number, batch) in paths.chunks(COMPARE_BATCH).enumerate() {
             self.connection.begin(&Request::Digests(tree, batch.to_vec()))?;
             let ours = batch.iter().map(|path| digest(path)).collect::<Result<Vec<_>>>();
             let Response::Digests(theirs) = self.connection.response()? else { return Err(StorageError::unexpected()) };
-            let differs = |(index, ours): (usize, &Option<Digest>)| ours.is_none() || theirs.get(index) != Some(ours);
-            if let Some(index) = ours?.iter().enumerate().position(differs) {
-                return Ok(Some(number * COMPARE_BATCH + index));
+            let differs = |(index, ours): &(usize, Option<Digest>)| ours.is_none() || theirs.get(*index) != Some(ours);
+            found
+                .extend(ours?.into_iter().enumerate().filter(differs).map(|(index, _)| number * COMPARE_BATCH + index));
+            if found.len() >= enough {
+                break;
             }
         }
-        Ok(None)
+        Ok(found)
     }
 }
 
@@ -307,18 +331,27 @@ impl Transfer {
         }
         let selection = Selection::AllExcept(shared.into_iter().collect());
         let (id, spec, ours, theirs) = self.examine(owners[0], &root, to, selection)?;
-        let conflict = match conflict::unmarked(&root, owners, &ours, &theirs) {
-            Ok(unmarked) => self.check_unmarked(id, &root, owners[0], &ours, &unmarked)?,
-            Err(conflict) => Some(conflict),
+        let repairs = self.repairs && !self.has_target_of_0_5;
+        let suspects = match conflict::suspects(&root, (owners, repairs), &ours, &theirs) {
+            Ok(suspects) => suspects,
+            Err(conflict) => return Ok(Some(conflict)),
         };
-        if conflict.is_none() {
-            self.needs.add(&root, to, &ours, &theirs);
-            self.outdated_bytes += outdated_bytes(&ours, &theirs.items);
-            let mut mirror = Mirror::new(id, spec, from, root, &ours, &theirs.items);
-            mirror.is_journaled = self.journaling != Journaling::None && theirs.is_consistent();
-            self.mirrors.push(mirror);
+        if let Some(conflict) = self.check_unmarked(id, &root, owners[0], &ours, &suspects.unmarked)? {
+            return Ok(Some(conflict));
         }
-        Ok(conflict)
+        let to_rescue = match self.plan_rescue((id, &root), &ours, &suspects.changed)? {
+            Ok(paths) => paths,
+            Err(conflict) => return Ok(Some(conflict)),
+        };
+        self.needs.add(&root, to, &ours, &theirs);
+        self.outdated_bytes += outdated_bytes(&ours, &theirs.items);
+        let mut mirror = Mirror::new(id, spec, from, root, &ours, &theirs.items);
+        mirror.is_journaled = self.journaling != Journaling::None && theirs.is_consistent();
+        (mirror.copies_flags, mirror.to_rescue) = (self.copies_flags(to), to_rescue);
+        // No directory can be renamed across the target's mount points.
+        mirror.can_rename = !self.has_target_of_0_5 && theirs.spaces.len() == 1;
+        self.mirrors.push(mirror);
+        Ok(None)
     }
 
     /// Plans to copy regular files in `directory` to `to`. The caller must have checked that the target's files may be
@@ -339,7 +372,7 @@ impl Transfer {
         self.mirrors.len() + self.missing.len()
     }
 
-    /// A planned file that is immutable, append-only, encrypted or protected by fs-verity. Its copy won't be.
+    /// A planned file that has a protection that its copy won't have: fscrypt, fs-verity, or flags that aren't copied.
     pub fn flagged_file(&self) -> Option<&Path> {
         self.flagged.as_deref()
     }
@@ -381,8 +414,15 @@ impl Transfer {
         let (id, spec, ours, theirs) = self.examine(owner, &root, to, selection)?;
         self.needs.add(&root, to, &ours, &theirs);
         self.outdated_bytes += outdated_bytes(&ours, &theirs.items);
-        self.mirrors.push(Mirror::new(id, spec, &from, root, &ours, &theirs.items));
+        let mut mirror = Mirror::new(id, spec, &from, root, &ours, &theirs.items);
+        mirror.copies_flags = self.copies_flags(to);
+        self.mirrors.push(mirror);
         Ok(self.mirrors.last_mut().expect("it was just added"))
+    }
+
+    /// A scratch directory is a temporary copy, which needs no protection.
+    fn copies_flags(&self, to: &Location) -> bool {
+        !self.has_target_of_0_5 && !matches!(to, Location::Scratch(_))
     }
 
     fn open(&self, location: &Location) -> Result<Root> {
@@ -397,8 +437,10 @@ impl Transfer {
         to: &Location,
         selection: Selection,
     ) -> Result<(TreeId, TreeSpec, Vec<Item>, Examined)> {
-        let ours = root.scan(&selection)?;
-        if let Some(item) = ours.iter().find(|item| item.status.has_flags) {
+        let ours = root.scan_settled(&selection)?;
+        if let Some(item) =
+            ours.iter().find(|it| it.status.has_flags || it.status.is_protected && !self.copies_flags(to))
+        {
             self.flagged = Some(root.shown(&item.path));
         }
         let leases = Leases::read();
@@ -412,15 +454,8 @@ impl Transfer {
         }
     }
 
-    /// Checks whether the target's entries that aren't part of a marked copy may be overwritten.
-    fn check_unmarked(
-        &mut self,
-        id: TreeId,
-        root: &Root,
-        owner: &str,
-        ours: &[Item],
-        theirs: &[&Item],
-    ) -> Result<Option<Conflict>> {
+    /// Checks that no process uses these entries of the target.
+    fn check_unused(&mut self, root: &Root, theirs: &[&Item]) -> Result<Option<Conflict>> {
         let of_kind = |kind| theirs.iter().filter(move |item| item.status.kind == kind);
         if let Some(user) =
             self.find_user(of_kind(FileKind::Regular).chain(of_kind(FileKind::Fifo)).map(|item| &item.status))?
@@ -433,6 +468,21 @@ impl Transfer {
                 return Ok(Some(Conflict::InUse(socket, None)));
             }
         }
+        Ok(None)
+    }
+
+    /// Checks whether the target's entries that aren't part of a marked copy may be overwritten.
+    fn check_unmarked(
+        &mut self,
+        id: TreeId,
+        root: &Root,
+        owner: &str,
+        ours: &[Item],
+        theirs: &[&Item],
+    ) -> Result<Option<Conflict>> {
+        if let Some(conflict) = self.check_unused(root, theirs)? {
+            return Ok(Some(conflict));
+        }
         let mut compared = Vec::new();
         for (item, ours) in self.storage.baseline(owner).unexplained(ours, theirs) {
             if ours.is_none_or(|ours| (ours.kind, ours.size) != (item.status.kind, item.status.size)) {
@@ -442,9 +492,8 @@ impl Transfer {
         }
         // A file that the job has removed meanwhile is not equal.
         let digest = |path: &[u8]| Ok(root.folder.file(path, false).and_then(|file| Digest::of_file(&file)).ok());
-        Ok(self
-            .first_unequal(Some(id), &compared, digest)?
-            .map(|index| Conflict::ForeignData(root.shown(&compared[index]))))
+        let unequal = self.unequal(Some(id), &compared, 1, digest)?;
+        Ok(unequal.first().map(|index| Conflict::ForeignData(root.shown(&compared[*index]))))
     }
 }
 
@@ -522,6 +571,12 @@ impl Transfer {
             if !mirror.has_begun {
                 let baseline = self.storage.baseline(&mirror.spec.owner).to_bytes();
                 self.connection.queue(&Request::Accept(mirror.id, baseline.into()))?;
+                if !mirror.to_rescue.is_empty() {
+                    match self.connection.call(&Request::Rescue(mirror.id, std::mem::take(&mut mirror.to_rescue)))? {
+                        Response::Rescued(place) => self.rescued.push(std::ffi::OsStr::from_bytes(&place).into()),
+                        _ => return Err(StorageError::unexpected()),
+                    }
+                }
                 if !self.has_earlier_target {
                     mirror.send_birth_times(&mut self.connection, &mut round)?;
                 }

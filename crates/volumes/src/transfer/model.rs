@@ -3,10 +3,11 @@
 //! Files are identified by inode, so a renamed or linked file is not sent again.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::mem::replace;
 
 use crate::scan::Item;
-use crate::status::{FileId, FileKind, Status};
-use crate::tree::{join, parent};
+use crate::status::{FileId, FileKind, Status, Time};
+use crate::tree::{last_name, parent};
 
 /// An inode of the source. Its number may be reused for another file of the same kind; that looks like a change of
 /// content.
@@ -22,20 +23,31 @@ impl Inode {
     }
 }
 
+/// Identifies an entry of a [`Model`] for as long as it exists, whatever its path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct NameId(usize);
+
+const ROOT: NameId = NameId(0);
+
 /// An entry at the target.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct Name {
+    parent: NameId,
+    name: Box<[u8]>,
     kind: FileKind,
-    /// The source's inode that it is a copy of.
+    /// The source's inode that it is a copy of, and the birth time of that once a scan has seen it.
     inode: Option<Inode>,
+    born: Option<Time>,
+    children: BTreeMap<Box<[u8]>, NameId>,
 }
 
-/// The entries of the target's tree.
+/// The entries of the target's tree. No entry stores its path, so a directory is renamed in one step.
 #[derive(Debug)]
 pub(super) struct Model {
-    names: BTreeMap<Vec<u8>, Name>,
-    /// The same entries by the source's inode.
-    paths: BTreeSet<(FileId, Vec<u8>)>,
+    names: Vec<Name>,
+    /// The positions in `names` whose entries were removed.
+    unused: Vec<NameId>,
+    by_inode: BTreeSet<(FileId, NameId)>,
     /// Whether the target's inode numbers must equal the source's. Otherwise directories are matched by path alone.
     keeps_inodes: bool,
 }
@@ -70,37 +82,95 @@ impl Model {
             }
             false => pair(source, target),
         };
-        let name = |status: &Status| Name { kind: status.kind, inode: pairs.get(&Inode::of(status)).copied() };
-        let mut names: BTreeMap<_, _> = target.iter().map(|item| (item.path.clone(), name(&item.status))).collect();
-        // The target creates the root when it accepts the tree.
-        if let Some(root) = source.first().filter(|root| root.path.is_empty()) {
-            names.insert(Vec::new(), Name { kind: FileKind::Directory, inode: Some(Inode::of(&root.status)) });
+        let (name, kind, children) = (Box::default(), FileKind::Directory, BTreeMap::new());
+        let names = vec![Name { parent: ROOT, name, kind, inode: None, born: None, children }];
+        let mut model = Model { names, unused: Vec::new(), by_inode: BTreeSet::new(), keeps_inodes };
+        for Item { path, status } in target.iter().filter(|item| !item.path.is_empty()) {
+            if let Some((id, inode)) = model.insert(path, status.kind).zip(pairs.get(&Inode::of(status))) {
+                model.assign(id, Some(*inode), None);
+            }
         }
-        let paths = names.iter().filter_map(|(path, name)| Some((name.inode?.id, path.clone()))).collect();
-        Model { names, paths, keeps_inodes }
+        // The target creates the root when it accepts the tree.
+        if let Some(Item { status, .. }) = source.first().filter(|root| root.path.is_empty()) {
+            model.assign(ROOT, Some(Inode::of(status)), status.born);
+        }
+        model
     }
 
-    /// The paths at which the target has a copy of an inode of the source.
-    pub fn paths_of(&self, file: FileId) -> impl Iterator<Item = &[u8]> {
-        self.paths.range((file, Vec::new())..).take_while(move |(id, _)| *id == file).map(|(_, path)| &path[..])
+    /// The entry at a path.
+    pub fn find(&self, path: &[u8]) -> Option<NameId> {
+        path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).try_fold(ROOT, |id, name| self.child(id, name))
+    }
+
+    pub fn child(&self, directory: NameId, name: &[u8]) -> Option<NameId> {
+        self.names[directory.0].children.get(name).copied()
+    }
+
+    pub fn path(&self, id: NameId) -> Vec<u8> {
+        let mut parts = Vec::from_iter(self.ancestors(id).map(|id| &*self.names[id.0].name));
+        parts.reverse();
+        parts.join(&b'/')
+    }
+
+    /// The entries at which the target has a copy of an inode of the source.
+    pub fn names_of(&self, file: FileId) -> impl Iterator<Item = NameId> {
+        self.by_inode.range((file, ROOT)..).take_while(move |(id, _)| *id == file).map(|(_, name)| *name)
+    }
+
+    /// The paths of these entries.
+    pub fn paths_of(&self, file: FileId) -> impl Iterator<Item = Vec<u8>> {
+        self.names_of(file).map(|id| self.path(id))
     }
 
     /// Whether the target has a copy of this inode, of this kind.
     pub fn has(&self, file: FileId, kind: FileKind) -> bool {
-        self.paths_of(file).any(|path| self.names[path].kind == kind)
+        self.names_of(file).any(|id| self.names[id.0].kind == kind)
     }
 
-    /// An entry other than the root, if the target has it, and the entries beneath it.
-    pub fn within(&self, path: &[u8]) -> impl Iterator<Item = &[u8]> {
-        let prefix = join(path, b"");
-        let beneath = self.names.range(prefix.clone()..).take_while(move |(path, _)| path.starts_with(&prefix));
-        self.names.get_key_value(path).into_iter().chain(beneath).map(|(path, _)| &path[..])
+    /// The source's inode and its birth time, if the entry is a directory.
+    pub fn directory(&self, id: NameId) -> Option<(FileId, Option<Time>)> {
+        let Name { inode, born, .. } = &self.names[id.0];
+        inode.filter(|inode| inode.kind == FileKind::Directory).map(|inode| (inode.id, *born))
+    }
+
+    /// Whether an entry is `directory`, which is not the root, or lies beneath it.
+    pub fn is_within(&self, id: NameId, directory: NameId) -> bool {
+        self.ancestors(id).any(|above| above == directory)
+    }
+
+    /// The entries beneath one, each directory before its content.
+    pub fn beneath(&self, id: NameId) -> impl Iterator<Item = NameId> {
+        let mut levels = vec![self.names[id.0].children.values()];
+        std::iter::from_fn(move || {
+            loop {
+                if let Some(id) = levels.last_mut()?.next() {
+                    levels.push(self.names[id.0].children.values());
+                    return Some(*id);
+                }
+                levels.pop();
+            }
+        })
+    }
+
+    /// The paths of an entry other than the root, if the target has it, and of the entries beneath it.
+    pub fn within(&self, path: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+        self.find(path).into_iter().flat_map(|id| [id].into_iter().chain(self.beneath(id))).map(|id| self.path(id))
     }
 
     /// Records a new entry.
-    pub fn add(&mut self, item: &Item) {
-        self.names.insert(item.path.clone(), Name { kind: item.status.kind, inode: Some(Inode::of(&item.status)) });
-        self.paths.insert((item.status.id(), item.path.clone()));
+    pub fn add(&mut self, Item { path, status }: &Item) {
+        if let Some(id) = self.insert(path, status.kind) {
+            self.assign(id, Some(Inode::of(status)), status.born);
+        }
+    }
+
+    /// Gives an entry a name that is free in a directory outside it. Returns its former directory and name.
+    pub fn rename(&mut self, id: NameId, directory: NameId, name: &[u8]) -> (NameId, Vec<u8>) {
+        let entry = &mut self.names[id.0];
+        let (above, former) = (replace(&mut entry.parent, directory), replace(&mut entry.name, name.into()));
+        self.names[above.0].children.remove(&former);
+        self.names[directory.0].children.insert(name.into(), id);
+        (above, former.into())
     }
 
     /// Compares the model with a scan of the source, and drops the entries that are to be removed. `is_current` reports
@@ -115,8 +185,8 @@ impl Model {
         let mut kept: HashSet<&[u8]> = HashSet::with_capacity(source.len());
         let mut replaced = Vec::new();
         for Item { path, status } in source {
-            let Some(name) = self.names.get_mut(path).filter(|name| name.kind == status.kind) else { continue };
-            let is_same = name.inode == Some(Inode::of(status));
+            let Some(id) = self.find(path).filter(|id| self.names[id.0].kind == status.kind) else { continue };
+            let is_same = self.names[id.0].inode == Some(Inode::of(status));
             let is_good = match status.kind {
                 FileKind::Directory => is_same || !self.keeps_inodes,
                 FileKind::Regular => is_same,
@@ -124,13 +194,8 @@ impl Model {
             };
             if is_good && (parent(path).is_empty() || kept.contains(parent(path))) {
                 kept.insert(path);
-                if !is_same {
-                    if let Some(former) = name.inode.replace(Inode::of(status)) {
-                        self.paths.remove(&(former.id, path.clone()));
-                    }
-                    self.paths.insert((status.id(), path.clone()));
-                    replaced.push(path.clone());
-                }
+                self.assign(id, Some(Inode::of(status)), status.born);
+                replaced.extend((!is_same).then(|| path.clone()));
             }
         }
         let is_kept: Vec<bool> = source.iter().map(|item| kept.contains(&item.path[..])).collect();
@@ -144,21 +209,58 @@ impl Model {
                 renamed.remove(&inode);
             }
         }
-        let is_gone = |path: &&Vec<u8>| !kept.contains(&path[..]);
+        let is_gone = |path: &Vec<u8>| !path.is_empty() && !kept.contains(&path[..]);
         let gone: BTreeSet<Vec<u8>> = match scope {
-            None => self.names.keys().filter(is_gone).cloned().collect(),
-            Some(scope) => {
-                scope.iter().filter(is_gone).flat_map(|path| self.within(path)).map(<[u8]>::to_vec).collect()
-            }
+            None => self.beneath(ROOT).map(|id| self.path(id)).filter(is_gone).collect(),
+            Some(scope) => scope.iter().filter(|path| is_gone(path)).flat_map(|path| self.within(path)).collect(),
         };
-        let (mut stashed, mut unlinked) = (Vec::new(), Vec::new());
-        for path in &gone {
-            let Some(inode) = self.names.remove(path).and_then(|name| name.inode) else { continue };
-            self.paths.remove(&(inode.id, path.clone()));
+        let (removed, mut stashed, mut unlinked) = (Vec::from_iter(gone.into_iter().rev()), Vec::new(), Vec::new());
+        for path in &removed {
+            let Some(inode) = self.remove(path) else { continue };
             stashed.extend(renamed.remove(&inode).then(|| (inode, path.clone())));
             unlinked.push(inode);
         }
-        Difference { stashed, removed: gone.into_iter().rev().collect(), unlinked, is_kept, replaced }
+        Difference { stashed, removed, unlinked, is_kept, replaced }
+    }
+
+    /// An entry and the directories above it, without the root.
+    fn ancestors(&self, id: NameId) -> impl Iterator<Item = NameId> {
+        std::iter::successors(Some(id), |id| Some(self.names[id.0].parent)).take_while(|id| *id != ROOT)
+    }
+
+    fn insert(&mut self, path: &[u8], kind: FileKind) -> Option<NameId> {
+        let (above, name): (_, Box<[u8]>) = (self.find(parent(path))?, last_name(path).into());
+        let entry =
+            Name { parent: above, name: name.clone(), kind, inode: None, born: None, children: BTreeMap::new() };
+        let id = self.unused.pop().unwrap_or(NameId(self.names.len()));
+        match self.names.get_mut(id.0) {
+            Some(unused) => *unused = entry,
+            None => self.names.push(entry),
+        }
+        self.names[above.0].children.insert(name, id);
+        Some(id)
+    }
+
+    /// Removes an entry that has none beneath it, and returns its inode.
+    fn remove(&mut self, path: &[u8]) -> Option<Inode> {
+        let id = self.find(path)?;
+        let (above, name) = (self.names[id.0].parent, std::mem::take(&mut self.names[id.0].name));
+        self.names[above.0].children.remove(&name);
+        self.unused.push(id);
+        self.assign(id, None, None)
+    }
+
+    /// Returns the entry's former inode.
+    fn assign(&mut self, id: NameId, inode: Option<Inode>, born: Option<Time>) -> Option<Inode> {
+        self.names[id.0].born = born;
+        let former = replace(&mut self.names[id.0].inode, inode);
+        if former != inode {
+            if let Some(former) = former {
+                self.by_inode.remove(&(former.id, id));
+            }
+            self.by_inode.extend(inode.map(|inode| (inode.id, id)));
+        }
+        former
     }
 }
 

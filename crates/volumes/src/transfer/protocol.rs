@@ -5,6 +5,7 @@
 //!    Look, Digests, Children, TakeProbe,
 //!    FindUser, Examine, Identify    ----->   responds; changes nothing
 //!    Ensure, Accept                 ----->   creates parents and logs; marks the trees as partial
+//!    Rescue                         ----->   saves the files that another program has written to a standby copy
 //!  for each image:
 //!    Select, Change..., BirthTimes  ----->   creates the entries without content, and sets their birth times
 //!  each round:
@@ -85,6 +86,11 @@ pub(super) enum Request {
     /// Journals the changes to consistent copies until the next point or last round, as for a standby copy. It precedes
     /// the first `Accept`, and the source's trees don't change after it. Release 0.4 lacks it.
     Journal,
+    /// Whether a migration uses the standby copy, as the target assumes at first. [`Response::Done`]. Release 0.5 lacks this
+    /// and the following requests.
+    Migrating(bool),
+    /// Saves files of an accepted tree outside it. [`Response::Rescued`].
+    Rescue(TreeId, Vec<ByteBuf>),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -122,6 +128,8 @@ pub(super) enum Change {
     Close(Metadata),
     /// Sets the metadata of anything but a regular file.
     SetMetadata { path: ByteBuf, kind: FileKind, metadata: Metadata },
+    /// Gives an entry a name that is free. Release 0.5 lacks it.
+    Rename { from: ByteBuf, to: ByteBuf },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -141,6 +149,8 @@ pub(super) enum Response {
     Hashes(Vec<Summary>),
     Failed(Failure),
     Identities(Vec<TargetIdentity>),
+    /// The directory with the saved files.
+    Rescued(ByteBuf),
 }
 
 /// The target's existing copy of a tree.

@@ -7,14 +7,17 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::connection::BUFFER_BYTES;
+use super::fit::Room;
+use super::guard::{Alarm, Occasion};
 use super::identity::TargetIdentity;
 use super::journal::Journal;
 use super::protocol::{Change, Failure, Request, Response, TreeId};
+use super::repair;
 use super::replica::{self, ExaminedTree, Replica, Replicas};
 use crate::baseline::Baseline;
 use crate::content::BlockSize;
 use crate::error::{At, Result, StorageError};
-use crate::mark::CopyState;
+use crate::mark::{CopyState, Sealing};
 use crate::metadata::{self, Metadata};
 use crate::sharing;
 use crate::status::{FileKind, Time};
@@ -31,15 +34,30 @@ pub fn serve(mut stream: impl Read + Write, storage: &Arc<Storage>) -> Option<Un
     Receiver::run(&mut stream, storage, None)
 }
 
-/// As [`serve`], for a [standby copy](super::Transfer::set_standby). `on_point` gets the time of each point once that is
-/// certain to be reached. Rolling back keeps the copy.
+/// As [`serve`], for a [standby copy](super::Transfer::set_standby). Rolling back keeps the copy.
 pub fn serve_standby(
     mut stream: impl Read + Write,
     storage: &Arc<Storage>,
-    on_point: impl FnMut(Time) + Send + 'static,
+    report: impl Fn(StandbyEvent) + Send + Sync + 'static,
 ) -> Option<Undecided> {
-    let standby = Standby { journal: None, prepared: None, as_of: None, on_point: Box::new(on_point) };
+    let standby = Standby {
+        journal: None,
+        prepared: None,
+        as_of: None,
+        sealing: Sealing::Open,
+        room: Room::Ample,
+        report: Arc::new(report),
+    };
     Receiver::run(&mut stream, storage, Some(standby))
+}
+
+/// What [`serve_standby`] reports, on any thread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StandbyEvent {
+    /// The copy is certain to reach the point of this time.
+    Point(Time),
+    /// Another program has changed the copy, which takes no further point. Close the connection: the next transfer repairs it.
+    Altered,
 }
 
 /// Complete copies of a transfer whose outcome is unknown. Dropping this keeps them.
@@ -83,7 +101,10 @@ struct Standby {
     /// The times of the next point and of the last.
     prepared: Option<Time>,
     as_of: Option<Time>,
-    on_point: Box<dyn FnMut(Time) + Send>,
+    /// The copy is sealed while no migration uses it.
+    sealing: Sealing,
+    room: Room,
+    report: Arc<dyn Fn(StandbyEvent) + Send + Sync>,
 }
 
 impl Receiver {
@@ -157,8 +178,15 @@ impl Receiver {
             Request::Ensure(path, kind, metadata) => self.ensure(as_path(&path), kind, &[], &metadata),
             Request::EnsureLink(path, to, metadata) => self.ensure(as_path(&path), FileKind::Symlink, &to, &metadata),
             Request::Journal => {
-                let (prepared, on_point) = (Some(Time::now()), Box::new(drop));
-                self.standby.get_or_insert(Standby { journal: None, prepared, as_of: None, on_point });
+                let (prepared, sealing, report) = (Some(Time::now()), Sealing::Open, Arc::new(drop));
+                self.standby.get_or_insert(Standby {
+                    journal: None,
+                    prepared,
+                    as_of: None,
+                    sealing,
+                    room: Room::Ample,
+                    report,
+                });
                 Ok(())
             }
             Request::Accept(id, baseline) => {
@@ -167,7 +195,11 @@ impl Receiver {
                     return Err(StorageError::unexpected());
                 };
                 let owner = offered.owner().to_owned();
-                *tree = Tree::Accepted(Box::new(offered.accept(&self.storage)?));
+                let report = self.standby.as_ref().map(|standby| Arc::clone(&standby.report));
+                let alarm = report.map(|report| Arc::new(move || report(StandbyEvent::Altered)) as Alarm);
+                let mut replica = offered.accept(&self.storage, alarm)?;
+                replica.set_sealing(self.standby.as_ref().map_or(Sealing::Open, |standby| standby.sealing))?;
+                *tree = Tree::Accepted(Box::new(replica));
                 if let Some(Standby { journal: journal @ None, .. }) = &mut self.standby {
                     *journal = Some(Journal::create(&self.storage, &owner)?);
                 }
@@ -175,13 +207,12 @@ impl Receiver {
             }
             Request::Select(id) => {
                 (self.selected, self.may_be_in_use) = (id, false);
-                match self.selection()? {
-                    (replica, None) => replica.begin(),
-                    (_, Some(_)) => Ok(()),
-                }
+                let (replica, journal) = self.selection()?;
+                replica.resume_guard();
+                if journal.is_none() { replica.begin() } else { Ok(()) }
             }
             Request::Change(change) => match (self.selected, self.selection()?) {
-                (_, (replica, None)) => replica.apply(change, data),
+                (_, (replica, None)) => replica.apply(&change, data),
                 (id, (replica, Some(journal))) => journal.append((id, replica), change, data),
             },
             _ => Err(StorageError::unexpected()),
@@ -218,7 +249,9 @@ impl Receiver {
             }
             Request::Hashes(paths) => {
                 let (id, (replica, journal)) = (self.selected, self.selection()?);
-                let origin = |path| journal.as_ref().map(|journal| journal.origin(id, &path)).unwrap_or(path);
+                let origin = |path: serde_bytes::ByteBuf| {
+                    journal.as_ref().map(|journal| journal.origin(id, &path).into()).unwrap_or(path)
+                };
                 Response::Hashes(paths.into_iter().map(|path| replica.summary(&origin(path))).collect::<Result<_>>()?)
             }
             Request::BirthTimes(times) => self.selection()?.0.set_birth_times(times).map(|()| Response::Done)?,
@@ -232,19 +265,37 @@ impl Receiver {
                 Response::Identities(paths.iter().map(read).collect::<Result<_>>()?)
             }
             Request::Ping => Response::Done,
+            Request::Migrating(is_migrating) => {
+                let (sealing, room) =
+                    if is_migrating { (Sealing::Open, Room::Bare) } else { (Sealing::Sealed, Room::Ample) };
+                let standby = self.standby.as_mut().ok_or_else(StorageError::unexpected)?;
+                (standby.sealing, standby.room) = (sealing, room);
+                replicas(&mut self.trees).into_values().try_for_each(|replica| replica.set_sealing(sealing))?;
+                Response::Done
+            }
+            Request::Rescue(id, paths) => {
+                let Some(Tree::Accepted(replica)) = self.trees.get(id) else { return Err(StorageError::unexpected()) };
+                let place = repair::rescue(&storage, &replica.spec.owner, &replica.root, &paths)?;
+                Response::Rescued(place.as_os_str().as_bytes().to_vec().into())
+            }
             Request::PreparePoint => {
                 self.standby.as_mut().ok_or_else(StorageError::unexpected)?.prepared = Some(Time::now());
                 Response::Done
             }
             Request::Point => {
                 self.may_be_in_use = false;
+                self.verify(Occasion::Point)?;
                 self.reach_point(CopyState::Stale)?;
                 // A migration may be restoring the job meanwhile.
                 replicas(&mut self.trees).into_values().try_for_each(Replica::use_spare_inodes)?;
                 Response::Done
             }
             Request::Sync { is_last } => {
+                self.verify(if is_last { Occasion::Pause } else { Occasion::Round })?;
                 self.sync(is_last)?;
+                if is_last {
+                    replicas(&mut self.trees).into_values().try_for_each(Replica::hand_over)?;
+                }
                 self.may_be_in_use = is_last;
                 Response::Done
             }
@@ -261,13 +312,21 @@ impl Receiver {
         Ok((replica, journal))
     }
 
+    /// Fails if another program has changed a tree.
+    fn verify(&mut self, occasion: Occasion) -> Result<()> {
+        let verified = replicas(&mut self.trees).into_values().try_for_each(|replica| replica.verify(occasion));
+        verified.inspect_err(|error| self.failure = Some(failure(error)))
+    }
+
     fn reach_point(&mut self, state: CopyState) -> Result<()> {
         self.sync_ensured()?;
-        let Some(Standby { journal: Some(journal), prepared: Some(prepared), as_of, on_point }) = &mut self.standby
+        let Some(Standby { journal: Some(journal), prepared: Some(prepared), as_of, room, report, .. }) =
+            &mut self.standby
         else {
             return Err(StorageError::unexpected());
         };
-        let reached = journal.commit(&mut replicas(&mut self.trees), (state, *prepared), on_point);
+        let on_commit = |time| report(StandbyEvent::Point(time));
+        let reached = journal.commit(&mut replicas(&mut self.trees), (state, *prepared), *room, &on_commit);
         *as_of = Some(*prepared);
         reached.inspect_err(|error| self.failure = Some(failure(error)))
     }

@@ -7,23 +7,28 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use rustix::fs::{AtFlags, FallocateFlags, FileType, Mode, OFlags};
+use rustix::fs::{FallocateFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::delta;
+use super::guard::{Alarm, Guard, Inodes, Occasion, Scrutiny};
 use super::protocol::{Change, Examined, LinkTo, Summary, TreeId, TreeSpec};
-use super::stash::{Stash, hard_link};
+use super::reserve::Loan;
+use super::stash::{Stash, Stashed, hard_link};
 use crate::content::{Blocks, Digest};
 use crate::error::{At, Result, StorageError, busy};
+use crate::flags;
 use crate::image::InodeGoal;
+use crate::locks::Lock;
 use crate::lookup::Space;
-use crate::mark::{self, CopyState, Mark, Marker};
+use crate::mark::{self, CopyState, Mark, Marker, Sealing};
 use crate::metadata::{self, Handle, Metadata};
 use crate::root::{Root, is_marked};
-use crate::scan::{Item, Selection};
+use crate::scan::{self, Item, Selection};
+use crate::seal::Seal;
 use crate::status::{FileKind, Status, Time};
-use crate::storage::{Location, Lock, Storage};
-use crate::tree::{DirHandle, is_within, parent};
+use crate::storage::{Location, Storage};
+use crate::tree::{DirHandle, is_within, moved, parent};
 
 /// With more changed entries than this, one syncfs(2) is faster than an fsync(2) of each.
 const MANY_CHANGES: usize = 128;
@@ -42,6 +47,9 @@ pub(super) struct ExaminedTree {
     /// Whether the tree contains only its root and mount points.
     is_empty: bool,
     is_consistent: bool,
+    inodes: Inodes,
+    /// The state that the source's model has, if the tree is consistent.
+    seal: Option<Seal>,
     /// `None` for single files, because one job may transfer several sets of them at once.
     lock: Option<Lock>,
 }
@@ -55,7 +63,7 @@ impl ExaminedTree {
 
     pub fn examine_locked(storage: &Storage, spec: TreeSpec, lock: Option<Lock>) -> Result<(ExaminedTree, Examined)> {
         let is_single = matches!(spec.selection, Selection::Files(_));
-        let root = storage.open(&spec.location)?;
+        let (root, scanned) = (storage.open(&spec.location)?, Time::now());
         let items = root.as_ref().map_or(Ok(Vec::new()), |root| root.scan(&spec.selection))?;
         let outer = match &spec.location {
             Location::Directory(_) => storage.look_up(&storage.path(&spec.location)?)?.space,
@@ -75,10 +83,16 @@ impl ExaminedTree {
                 }
             }
         }
-        let marked = items.iter().filter(|item| is_single || is_marked(item)).map(|item| item.path.clone()).collect();
+        let marked: Vec<_> =
+            items.iter().filter(|item| is_single || is_marked(item)).map(|item| item.path.clone()).collect();
         let is_empty = !is_single && items.iter().all(is_marked);
+        let mut inodes = Inodes::default();
+        items.iter().for_each(|item| inodes.add(&item.status));
         let examined = Examined { items, spaces, marks };
-        Ok((ExaminedTree { spec, root, marked, is_empty, is_consistent: examined.is_consistent(), lock }, examined))
+        let is_consistent = examined.is_consistent();
+        let seal =
+            root.as_ref().filter(|_| is_consistent).map(|root| Seal::take(root, &marked, scanned)).transpose()?;
+        Ok((ExaminedTree { spec, root, marked, is_empty, is_consistent, inodes, seal, lock }, examined))
     }
 
     pub fn mark(&self) -> Result<Option<Mark>> {
@@ -96,13 +110,14 @@ impl ExaminedTree {
     }
 
     /// Creates the tree if it is missing. It stays marked as partial until its last round is durable.
-    pub fn accept(self, storage: &Arc<Storage>) -> Result<Replica> {
-        let ExaminedTree { spec, root, mut marked, is_empty, is_consistent, lock } = self;
+    pub fn accept(self, storage: &Arc<Storage>, alarm: Option<Alarm>) -> Result<Replica> {
+        let ExaminedTree { spec, root, mut marked, is_empty, is_consistent, inodes, seal, lock } = self;
         let before = match &root {
             None => Before::Absent,
             Some(Root { folder, .. }) if is_empty => {
                 let status = Status::of(folder).at(|| folder.shown(&[]))?;
-                let read = metadata::with_path(folder, &[], |root| Metadata::read(root, &status));
+                let read = mark::open(folder, &[])
+                    .and_then(|root| Metadata::read(&Handle::Open(&root), &status)?.with_flags(&root));
                 Before::Empty(read.at(|| folder.shown(&[]))?)
             }
             Some(_) => Before::Filled,
@@ -121,6 +136,11 @@ impl ExaminedTree {
             (Before::Filled, Selection::AllExcept(_)) => Unsynced::Many,
             _ => Unsynced::Few(marked.iter().cloned().collect()),
         };
+        let is_volume =
+            matches!(spec.selection, Selection::AllExcept(_)) && !matches!(spec.location, Location::Scratch(_));
+        let mut guard =
+            is_volume.then(|| Guard::start((storage, &spec), (&root, &marked), inodes, alarm)).transpose()?;
+        guard.iter_mut().for_each(|guard| guard.seal.clone_from(&seal));
         Ok(Replica {
             storage: Arc::clone(storage),
             blocks: Blocks::new(spec.block_size),
@@ -131,6 +151,9 @@ impl ExaminedTree {
             state: None,
             is_consistent,
             goal: None,
+            loan: None,
+            guard,
+            sealing: Sealing::Open,
             created: BTreeSet::new(),
             unsynced,
             stash: Stash::default(),
@@ -159,6 +182,11 @@ pub(super) struct Replica {
     pub spec: TreeSpec,
     /// Declared before `root`, so that it is dropped while the image is still mounted.
     goal: Option<InodeGoal>,
+    loan: Option<Loan>,
+    /// `None` for single files and scratch directories.
+    guard: Option<Guard>,
+    /// That of the next point.
+    sealing: Sealing,
     pub root: Root,
     before: Before,
     marked: Vec<Vec<u8>>,
@@ -188,8 +216,47 @@ impl Replica {
         if self.state != Some(CopyState::Partial) {
             self.mark_each(|marker, file| marker.begin(file))?;
             (self.state, self.is_consistent) = (Some(CopyState::Partial), false);
+            self.guard.iter_mut().for_each(|guard| guard.seal = None);
         }
         Ok(())
+    }
+
+    /// Sealing takes effect with the next point, because a shim may have changed the tree since the last.
+    pub fn set_sealing(&mut self, sealing: Sealing) -> Result<()> {
+        let former = std::mem::replace(&mut self.sealing, sealing);
+        let Some(guard) = self.guard.as_ref().filter(|_| sealing != former) else { return Ok(()) };
+        match (sealing, self.state) {
+            (Sealing::Sealed, None) => guard.set_scrutiny(Scrutiny::All),
+            (Sealing::Sealed, Some(_)) => {}
+            (Sealing::Open, _) => {
+                self.verify(Occasion::Point)?;
+                self.guard.iter().for_each(|guard| guard.set_scrutiny(Scrutiny::Losses));
+                // Before its first point, the copy may await a repair.
+                if self.state == Some(CopyState::Stale) {
+                    self.mark_each(|marker, file| marker.amend(file, |_, seal| *seal = None))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if another program has changed the tree.
+    pub fn verify(&mut self, occasion: Occasion) -> Result<()> {
+        self.guard.as_mut().map_or(Ok(()), |guard| guard.verify(&self.storage, &self.spec, &self.root, occasion))
+    }
+
+    /// Leaves the complete tree to the job's shim, unless another program has just changed it.
+    pub fn hand_over(&mut self) -> Result<()> {
+        let Some(guard) = &mut self.guard else { return Ok(()) };
+        guard.require_unaltered().at(|| self.root.shown(&[]))?;
+        guard.set_scrutiny(Scrutiny::None);
+        guard.seal = None;
+        Ok(())
+    }
+
+    /// Takes the tree back from the shim.
+    pub fn resume_guard(&self) {
+        self.guard.iter().filter(|it| it.scrutiny() == Scrutiny::None).for_each(|it| it.set_scrutiny(Scrutiny::Losses));
     }
 
     /// Keeps new files from taking inode numbers that the source uses. A restore may recreate unlinked files in the
@@ -208,25 +275,51 @@ impl Replica {
     }
 
     /// Applies a change. `data` is the payload of a [`Change::Write`].
-    pub fn apply(&mut self, change: Change, data: &[u8]) -> Result<()> {
+    pub fn apply(&mut self, change: &Change, data: &[u8]) -> Result<()> {
+        let applied = self.borrowing(|replica| replica.try_apply(change, data));
+        // The cause of a missing entry says more, and a retry repairs it.
+        applied.or_else(|error| {
+            self.guard.iter().try_for_each(Guard::require_unaltered).at(|| self.root.shown(&[])).and(Err(error))
+        })
+    }
+
+    /// Runs `step`, and once more with a [`Loan`] if the image is full.
+    fn borrowing(&mut self, mut step: impl FnMut(&mut Replica) -> Result<()>) -> Result<()> {
+        let error = match step(self) {
+            Err(StorageError::File { side, path, source }) if source.kind() == io::ErrorKind::StorageFull => {
+                StorageError::File { side, path, source }
+            }
+            result => return result,
+        };
+        self.loan = None;
+        self.loan = self.root.image.as_ref().and_then(|image| Loan::take(image).ok());
+        if self.loan.is_some() { step(self) } else { Err(error) }
+    }
+
+    fn try_apply(&mut self, change: &Change, data: &[u8]) -> Result<()> {
         let (result, path) = match change {
-            Change::Stash { path, slot } => (self.stash.add(&self.root.folder, &path, slot), path),
-            Change::Remove { path } => (self.remove(&path), path),
-            Change::Create { path, kind, inode, symlink } => (self.create(&path, kind, inode, &symlink), path),
-            Change::Link { path, to } => (self.link(&path, &to), path),
-            Change::Open { path, create, size } => (self.open(&path, create, size), path),
+            Change::Stash { path, slot } => (self.stash(path, *slot), path),
+            Change::Remove { path } => (self.remove(path), path),
+            Change::Create { path, kind, inode, symlink } => (self.create(path, *kind, *inode, symlink), path),
+            Change::Link { path, to } => (self.link(path, to), path),
+            Change::Rename { from, to } => (self.rename(from, to), from),
+            Change::Open { path, create, size } => (self.open(path, *create, *size), path),
+            Change::SetMetadata { path, kind: kind @ FileKind::Directory, metadata } => {
+                self.note_change(path);
+                (mark::open(&self.root.folder, path).and_then(|it| metadata.apply_with_flags(&it, *kind)), path)
+            }
             Change::SetMetadata { path, kind, metadata } => {
-                self.note_change(if kind == FileKind::Directory { &path } else { parent(&path) });
-                (metadata::with_path(&self.root.folder, &path, |file| metadata.apply(file, kind)), path)
+                self.note_change(parent(path));
+                (metadata::with_path(&self.root.folder, path, |file| metadata.apply(file, *kind)), path)
             }
             change => {
                 let open = self.file.as_mut().ok_or_else(StorageError::unexpected)?;
-                open.apply(&change, data).at(|| self.root.shown(&open.path))?;
+                open.apply(change, data).at(|| self.root.shown(&open.path))?;
                 self.file.take_if(|_| matches!(change, Change::Close(_)));
                 return Ok(());
             }
         };
-        result.at(|| self.root.shown(&path))
+        result.at(|| self.root.shown(path))
     }
 
     /// The part of a change that is left to do, if an earlier attempt may have made it.
@@ -234,7 +327,11 @@ impl Replica {
         let exists = |path: &[u8]| self.root.folder.status(path).map(|it| it.is_some()).at(|| self.root.shown(path));
         Ok(match change {
             Change::Remove { path } if !exists(&path)? => None,
-            Change::Create { path, .. } | Change::Link { path, .. } if exists(&path)? => None,
+            Change::Create { path, .. } | Change::Link { path, .. } | Change::Rename { to: path, .. }
+                if exists(&path)? =>
+            {
+                None
+            }
             Change::Open { path, size, .. } if exists(&path)? => Some(Change::Open { path, create: None, size }),
             change => Some(change),
         })
@@ -253,10 +350,24 @@ impl Replica {
     /// Marks a synced tree as the volume's state at a time, as a standby copy or as the one that a job is about to use.
     pub fn reach_point(&mut self, state: CopyState, as_of: Time) -> Result<()> {
         self.goal = None;
+        let sealing = self.sealing;
+        let scrutiny = if sealing == Sealing::Sealed { Scrutiny::All } else { Scrutiny::Losses };
+        let is_alike = self.state == Some(state) && self.guard.as_ref().is_some_and(|it| it.scrutiny() == scrutiny);
         match state {
-            CopyState::Stale => self.mark_each(|marker, file| marker.set_stale(file, as_of))?,
+            // The mark still reveals the changes that the guard has yet to find.
+            CopyState::Stale if is_alike => {
+                self.mark_each(|marker, file| marker.amend(file, |time, _| *time = as_of))?
+            }
+            CopyState::Stale => {
+                self.guard.iter().for_each(|guard| guard.set_scrutiny(scrutiny));
+                self.mark_each(|marker, file| marker.set_stale(file, as_of, sealing))?;
+                if let (Some(guard), Some(since)) = (&mut self.guard, self.root.mark()?.and_then(|mark| mark.since)) {
+                    guard.seal = Some(Seal::take(&self.root, &self.marked, since)?);
+                }
+            }
             _ => self.mark_each(|marker, file| marker.set(file, state))?,
         }
+        self.loan = None;
         (self.state, self.is_consistent) = (Some(state), true);
         self.created.clear();
         Ok(())
@@ -267,13 +378,20 @@ impl Replica {
         (self.file, self.goal) = (None, None);
         self.stash.clear(&self.root.folder).at(|| self.root.shown(&[]))?;
         let unused = as_of.filter(|_| self.state == Some(CopyState::Complete));
-        unused.map_or(Ok(()), |as_of| self.reach_point(CopyState::Stale, as_of))
+        unused.map_or(Ok(()), |as_of| self.reach_point(CopyState::Stale, as_of))?;
+        if self.guard.as_ref().is_some_and(Guard::is_altered) {
+            // A mark that was set after the change doesn't reveal it.
+            self.mark_each(|marker, file| marker.amend(file, |_, seal| *seal = Some("broken".to_owned())))?;
+        }
+        Ok(())
     }
 
     /// Call [`Replica::begin`] again afterwards.
     pub fn set_birth_times(&mut self, times: Vec<(u64, Time)>) -> Result<()> {
-        (self.file, self.goal) = (None, None);
-        self.root.set_birth_times(times)
+        (self.file, self.goal, self.loan) = (None, None, None);
+        self.root.set_birth_times(times)?;
+        self.guard.iter().for_each(|guard| guard.rewatch(&self.root, &self.marked));
+        Ok(())
     }
 
     pub fn summary(&mut self, path: &[u8]) -> Result<Summary> {
@@ -285,7 +403,7 @@ impl Replica {
             while let Some(block) = self.blocks.next(&file)? {
                 hashes.push((block.at, block.digest()));
             }
-            let metadata = Some(Metadata::read(&Handle::Open(&file), &status)?.digest());
+            let metadata = Some(Metadata::read(&Handle::Open(&file), &status)?.with_flags(&file)?.digest());
             let preallocated = delta::preallocated(&file, &status, data_bytes)?;
             Ok::<_, io::Error>(Summary { size: status.size, hashes, metadata, preallocated })
         };
@@ -323,7 +441,7 @@ impl Replica {
         }
         self.goal = None;
         self.mark_each(|marker, file| marker.set(file, CopyState::Complete))?;
-        self.state = Some(CopyState::Complete);
+        (self.state, self.loan) = (Some(CopyState::Complete), None);
         Ok(())
     }
 
@@ -348,7 +466,7 @@ impl Replica {
         storage.set_baseline(&spec.owner, &crate::Baseline::default())?;
         match &self.before {
             Before::Empty(before) if is_directory => {
-                metadata::with_path(&root.folder, &[], |root| before.apply(root, FileKind::Directory))
+                mark::open(&root.folder, &[]).and_then(|root| before.apply_with_flags(&root, FileKind::Directory))
             }
             Before::Absent if is_directory => {
                 let path = storage.path(&spec.location)?;
@@ -361,7 +479,11 @@ impl Replica {
 
     /// Updates the marks. Only a volume's marks must be durable: an unmarked single file is merely not overwritten when
     /// its job returns.
-    fn mark_each(&self, set: impl Fn(&Marker<'_>, &File) -> io::Result<()>) -> Result<()> {
+    fn mark_each(&mut self, set: impl Fn(&Marker<'_>, &File) -> io::Result<()>) -> Result<()> {
+        self.borrowing(|replica| replica.try_marking(&set))
+    }
+
+    fn try_marking(&self, set: &impl Fn(&Marker<'_>, &File) -> io::Result<()>) -> Result<()> {
         let marker = Marker { owner: &self.spec.owner, node: self.storage.node() };
         for path in &self.marked {
             let marked = mark::open(&self.root.folder, path).and_then(|file| set(&marker, &file).map(|()| file));
@@ -389,15 +511,15 @@ impl Replica {
         &mut self,
         path: &[u8],
         inode: Option<u64>,
-        make: impl FnOnce(&DirHandle) -> io::Result<T>,
+        mut make: impl FnMut(&DirHandle) -> io::Result<T>,
     ) -> io::Result<T> {
         let goal = self.goal.as_ref().zip(inode);
         goal.map_or(Ok(()), |(goal, inode)| goal.set(inode))?;
-        let made = make(&self.root.folder)?;
-        let is_wrong = match goal {
-            Some((_, inode)) => self.root.folder.status(path)?.is_none_or(|status| status.st_ino != inode),
-            None => false,
-        };
+        let folder = &self.root.folder;
+        let made = folder.overriding_flags(&[path], || make(folder))?;
+        let status = scan::status(folder, path)?;
+        self.guard.iter().zip(&status).for_each(|(guard, status)| guard.add(status));
+        let is_wrong = goal.is_some_and(|(_, inode)| status.is_none_or(|status| status.inode != inode));
         let is_single = matches!(self.spec.selection, Selection::Files(_));
         let mut above = std::iter::successors(Some(parent(path)), |path| (!path.is_empty()).then(|| parent(path)));
         if (is_single || matches!(self.before, Before::Filled)) && !above.any(|above| self.created.contains(above)) {
@@ -417,7 +539,35 @@ impl Replica {
         if let Unsynced::Few(paths) = &mut self.unsynced {
             paths.remove(path);
         }
+        if let Some((guard, status)) = self.guard.as_ref().zip(scan::status(&self.root.folder, path)?) {
+            guard.remove(&status);
+        }
         remove_entry(&self.root.folder, path)
+    }
+
+    fn stash(&mut self, path: &[u8], slot: u64) -> io::Result<()> {
+        let stashed = Stashed::take_from(&self.root.folder, path)?;
+        if let (Some(guard), Stashed::Linked(name)) = (&self.guard, &stashed) {
+            scan::status(&self.root.folder, name)?.iter().for_each(|status| guard.add(status));
+        }
+        self.stash.put(slot, stashed);
+        Ok(())
+    }
+
+    fn rename(&mut self, from: &[u8], to: &[u8]) -> io::Result<()> {
+        let folder = &self.root.folder;
+        let ((source, old), (target, new)) = (folder.open_parent(from)?, folder.open_parent(to)?);
+        folder.overriding_flags(&[from, to], || Ok(rustix::fs::renameat(&source, old, &target, new)?))?;
+        let follow = |paths: &mut BTreeSet<Vec<u8>>| {
+            *paths = std::mem::take(paths).into_iter().map(|path| moved(&path, from, to).unwrap_or(path)).collect();
+        };
+        follow(&mut self.created);
+        if let Unsynced::Few(paths) = &mut self.unsynced {
+            follow(paths);
+        }
+        self.note_change(parent(from));
+        self.note_change(parent(to));
+        Ok(())
     }
 
     fn create(&mut self, path: &[u8], kind: FileKind, inode: u64, symlink: &[u8]) -> io::Result<()> {
@@ -433,7 +583,14 @@ impl Replica {
         let file = File::from(match create {
             Some(_) => self
                 .add(path, create, |folder| folder.open_beneath(path, flags | OFlags::CREATE | OFlags::EXCL, 0o600))?,
-            None => self.root.folder.open_beneath(path, flags, 0)?,
+            None => match self.root.folder.open_beneath(path, flags, 0) {
+                // Closing the file sets its flags again.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                    flags::lift(&self.root.folder.file(path, false)?)?;
+                    self.root.folder.open_beneath(path, flags, 0)?
+                }
+                opened => opened?,
+            },
         });
         if create.is_some() && matches!(self.spec.selection, Selection::Files(_)) {
             // Marking a single file is best effort; see `mark_each`.
@@ -453,7 +610,14 @@ impl Replica {
             LinkTo::Path(from) => self.add(path, None, |folder| hard_link(folder, from, path))?,
             LinkTo::Stashed(slot) => {
                 let stashed = self.stash.take(*slot)?;
-                self.add(path, None, |folder| stashed.restore(folder, path))?;
+                if let Err(error) = self.add(path, None, |folder| stashed.restore(folder, path)) {
+                    self.stash.put(*slot, stashed);
+                    return Err(error);
+                }
+                // A file that was copied to another file system loses its last name.
+                if let Stashed::Linked(name) = stashed {
+                    self.remove(&name)?;
+                }
                 self.note_change(&[]);
             }
         }
@@ -497,7 +661,7 @@ impl OpenFile {
                     allocated => Ok(allocated?),
                 }
             }
-            Change::Close(ref metadata) => metadata.apply(&Handle::Open(&self.file), FileKind::Regular),
+            Change::Close(ref metadata) => metadata.apply_with_flags(&self.file, FileKind::Regular),
             _ => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
@@ -520,10 +684,9 @@ pub(super) fn create_entry(folder: &DirHandle, path: &[u8], kind: FileKind, syml
 
 /// Removes a file or an empty directory. One that is gone already is no error.
 pub(super) fn remove_entry(folder: &DirHandle, path: &[u8]) -> io::Result<()> {
-    let (directory, name) = folder.open_parent(path)?;
-    let removed = match rustix::fs::unlinkat(&directory, name, AtFlags::empty()) {
-        Err(Errno::ISDIR) => rustix::fs::unlinkat(&directory, name, AtFlags::REMOVEDIR),
+    let removed = match folder.unlink(path, false) {
+        Err(error) if error.kind() == io::ErrorKind::IsADirectory => folder.unlink(path, true),
         removed => removed,
     };
-    Ok(removed.or_else(|error| if error == Errno::NOENT { Ok(()) } else { Err(error) })?)
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }

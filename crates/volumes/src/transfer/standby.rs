@@ -3,9 +3,9 @@
 //! A refresh consists of [`Transfer::approach_point`], [`Transfer::prepare_point`], [`Transfer::capture`] while nothing writes,
 //! and [`Transfer::commit_point`]. The transfer can also end as a migration does, with a last round and a commit.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::connection::PauseLimit;
+use super::pause::{End, PauseLimit};
 use super::protocol::Request;
 use super::{Round, Transfer};
 use crate::error::{Result, StorageError};
@@ -44,9 +44,11 @@ pub(super) struct Points {
     /// The numbers of changes and bytes that were sent up to the last point.
     changes: Option<u64>,
     bytes: u64,
+    /// What the target was last told.
+    is_migrating: Option<bool>,
     /// The duration of the latest round, if no point has followed it.
     unfinished: Option<Duration>,
-    capture_limit: Option<(Duration, Box<dyn FnOnce() + Send>)>,
+    capture_limit: Option<(Duration, End)>,
 }
 
 /// Errors are as for the other methods.
@@ -60,6 +62,15 @@ impl Transfer {
     /// usable until their replacements are complete. Call it first. A target of release 0.4 doesn't support it.
     pub fn set_idle(&mut self) {
         self.journaling = Journaling::Idle;
+    }
+
+    /// Tells the target whether a migration uses the standby copy. Its shim then adds entries to the copy, and its changes are
+    /// applied if they just fit. Otherwise the points are sealed.
+    pub fn set_migrating(&mut self, is_migrating: bool) -> Result<()> {
+        if self.has_target_of_0_5 || self.points.is_migrating.replace(is_migrating) == Some(is_migrating) {
+            return Ok(());
+        }
+        self.connection.confirm(&Request::Migrating(is_migrating))
     }
 
     /// Sends what it can before a capture.
@@ -83,8 +94,8 @@ impl Transfer {
         has_journal && excess > 0 && excess / 2 > self.mirrors.iter().map(|mirror| mirror.data_bytes()).sum()
     }
 
-    /// Makes the next capture call `end_pause` before it would wait for the target, or when tracked changes have taken
-    /// longer than `limit` to read. The trees may be written from then on. Such a capture must not be committed.
+    /// Makes the next capture call `end_pause` before it would wait for the target, or once a capture of tracked trees
+    /// has taken `limit`. The trees may be written from then on. Such a capture must not be committed.
     pub fn limit_capture(&mut self, limit: Duration, end_pause: impl FnOnce() + Send + 'static) {
         self.points.capture_limit = Some((limit, Box::new(end_pause)));
     }
@@ -106,9 +117,8 @@ impl Transfer {
         self.connection.is_paced = false;
         self.connection.hold_back();
         let is_tracked = self.mirrors.iter().all(|mirror| mirror.is_tracked());
-        let limit = self.points.capture_limit.take();
-        self.connection
-            .limit_pause(limit.map(|(it, end)| PauseLimit::new(is_tracked.then(|| Instant::now() + it), end)));
+        let limit = self.points.capture_limit.take().map(|(it, end)| PauseLimit::start(is_tracked.then_some(it), end));
+        self.connection.limit_pause(limit.transpose().map_err(StorageError::Cancelled)?);
         for mirror in &mut self.mirrors {
             if !self.connection.has_ended_pause() {
                 mirror.round(&mut self.connection, true, &mut round)?;

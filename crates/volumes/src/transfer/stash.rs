@@ -13,6 +13,7 @@ use rustix::fs::{AtFlags, FallocateFlags, OFlags};
 use rustix::io::Errno;
 
 use crate::content::{BlockSize, Blocks};
+use crate::flags;
 use crate::metadata::{Handle, Metadata};
 use crate::status::{FileKind, Status};
 use crate::tree::{DirHandle, random_name};
@@ -29,14 +30,8 @@ pub(super) enum Stashed {
 }
 
 impl Stash {
-    pub fn add(&mut self, folder: &DirHandle, path: &[u8], slot: u64) -> io::Result<()> {
-        let name = random_name(".migd-stash-")?;
-        let stashed = match hard_link(folder, path, &name) {
-            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => Stashed::Open(folder.file(path, false)?),
-            linked => linked.map(|()| Stashed::Linked(name))?,
-        };
+    pub fn put(&mut self, slot: u64, stashed: Stashed) {
         self.0.insert(slot, stashed);
-        Ok(())
     }
 
     pub fn take(&mut self, slot: u64) -> io::Result<Stashed> {
@@ -53,30 +48,42 @@ impl Stash {
 }
 
 impl Stashed {
-    /// Gives the file its new name. It is copied if the old and new paths are on different file systems on the target.
-    pub fn restore(self, folder: &DirHandle, path: &[u8]) -> io::Result<()> {
-        let name = match self {
-            Stashed::Open(original) => return copy(&original, folder, path),
-            Stashed::Linked(name) => name,
-        };
-        let restored = match hard_link(folder, &name, path) {
-            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-                folder.file(&name, false).and_then(|original| copy(&original, folder, path))
-            }
-            linked => linked,
-        };
-        restored.and(folder.remove(&name))
+    /// Keeps the file at `path`, whose names are about to be removed.
+    pub fn take_from(folder: &DirHandle, path: &[u8]) -> io::Result<Stashed> {
+        let name = random_name(".migd-stash-")?;
+        match hard_link(folder, path, &name) {
+            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => folder.file(path, false).map(Stashed::Open),
+            linked => linked.map(|()| Stashed::Linked(name)),
+        }
+    }
+
+    /// Adds the file's new name. It is copied if the old and new paths are on different file systems on the target.
+    pub fn restore(&self, folder: &DirHandle, path: &[u8]) -> io::Result<()> {
+        match self {
+            Stashed::Open(original) => copy_with_flags(original, folder, path),
+            Stashed::Linked(name) => match hard_link(folder, name, path) {
+                Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+                    copy_with_flags(&folder.file(name, false)?, folder, path)
+                }
+                linked => linked,
+            },
+        }
     }
 }
 
 pub(super) fn hard_link(folder: &DirHandle, from: &[u8], to: &[u8]) -> io::Result<()> {
-    let ((from, old), (to, new)) = (folder.open_parent(from)?, folder.open_parent(to)?);
-    Ok(rustix::fs::linkat(from, old, to, new, AtFlags::empty())?)
+    let ((source, old), (target, new)) = (folder.open_parent(from)?, folder.open_parent(to)?);
+    folder.overriding_flags(&[from, to], || Ok(rustix::fs::linkat(&source, old, &target, new, AtFlags::empty())?))
+}
+
+fn copy_with_flags(original: &File, folder: &DirHandle, path: &[u8]) -> io::Result<()> {
+    flags::set_after(&copy(original, folder, path)?, flags::read(original)?, || Ok(()))
 }
 
 /// Copies a file, preserving holes and preallocated space. Removes the copy on failure.
-fn copy(original: &File, folder: &DirHandle, path: &[u8]) -> io::Result<()> {
-    let copy = File::from(folder.open_beneath(path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?);
+pub(super) fn copy(original: &File, folder: &DirHandle, path: &[u8]) -> io::Result<File> {
+    let create = || folder.open_beneath(path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600);
+    let copy = File::from(folder.overriding_flags(&[path], create)?);
     let fill = || {
         let (status, mut blocks) = (Status::of(original)?, Blocks::new(BlockSize::MAX));
         copy.set_len(status.size)?;
@@ -92,5 +99,5 @@ fn copy(original: &File, folder: &DirHandle, path: &[u8]) -> io::Result<()> {
         }
         Metadata::read(&Handle::Open(original), &status)?.apply(&Handle::Open(&copy), FileKind::Regular)
     };
-    fill().inspect_err(|_| drop(folder.remove(path)))
+    fill().inspect_err(|_| drop(folder.remove(path))).map(|()| copy)
 }

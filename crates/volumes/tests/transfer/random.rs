@@ -7,12 +7,14 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, FallocateFlags, FileType, Mode, OFlags, RenameFlags, XattrFlags};
+use sys::fs::flags;
 use volumes::transfer::Transfer;
 use volumes::{ImageSpec, Location, StorageError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -59,11 +61,11 @@ pub fn operate(root: &Path, kind: Kind, random: &mut Random) -> io::Result<()> {
     // Mostly away from the start, because a write to the first page counts as a change of the following 2 MiB.
     let (at, length) = (random.offset() + random.below(4) * 13 * 4096, random.offset() / 2 + 1);
     let (page, pages) = (at / 4096 * 4096, length.next_multiple_of(4096));
-    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let open = || rustix::fs::open(&file, flags, Mode::from_raw_mode(0o644)).map(File::from);
+    let how = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let open = || rustix::fs::open(&file, how, Mode::from_raw_mode(0o644)).map(File::from);
     let allocate = |flags| Ok(rustix::fs::fallocate(open()?, flags, at, length)?);
     let shift = |flags| Ok(rustix::fs::fallocate(open()?, flags, page, pages)?);
-    match random.below(if is_tree { 33 } else { 27 }) {
+    match random.below(if is_tree { 37 } else { 27 }) {
         0..=4 => open()?.write_all_at(&vec![random.below(4) as u8; length as usize], at),
         5 => open()?.set_len(at),
         6 => open()?.set_len(open()?.metadata()?.len()),
@@ -87,7 +89,7 @@ pub fn operate(root: &Path, kind: Kind, random: &mut Random) -> io::Result<()> {
             file.write_all_at(&buffer[buffer.as_ptr().addr().wrapping_neg() % 4096..][..pages as usize], page)
         }
         24 => {
-            let from = rustix::fs::open(&other, flags - OFlags::CREATE, Mode::empty())?;
+            let from = rustix::fs::open(&other, how - OFlags::CREATE, Mode::empty())?;
             let (mut from_at, mut at) = (random.offset(), at);
             Ok(rustix::fs::copy_file_range(from, Some(&mut from_at), open()?, Some(&mut at), length as usize)
                 .map(drop)?)
@@ -100,6 +102,15 @@ pub fn operate(root: &Path, kind: Kind, random: &mut Random) -> io::Result<()> {
         27 => symlink(format!("nowhere{at}"), any),
         28 => Ok(rustix::fs::mknodat(CWD, file, FileType::Fifo, Mode::from_raw_mode(0o640), 0)?),
         29 if random.below(3) == 0 => fs::remove_dir_all(any),
+        // A directory with this many entries is renamed on the target too.
+        33 if any.is_dir() => (0..20).try_for_each(|number| fs::write(any.join(format!("p{number}")), "")),
+        34 => fs::rename(root.join(random.path(depth, true)), root.join(random.path(other_depth, true))),
+        // Immutable, append-only, no-dump and no-atime, mostly without the first two.
+        35 | 36 if any.symlink_metadata().is_ok_and(|found| found.is_file() || found.is_dir()) => {
+            let (file, wanted) = (File::open(any)?, random.below(16) as u32 * 0x10);
+            let wanted = if random.below(3) == 0 { wanted } else { wanted & !flags::PROTECTIVE };
+            flags::set(file.as_fd(), flags::get(file.as_fd())? & !0xf0 | wanted)
+        }
         _ => fs::create_dir(root.join(random.path(depth.min(1), true))),
     }
 }

@@ -41,6 +41,10 @@ pub fn describe(path: &Path) -> String {
     let status = path.symlink_metadata().unwrap();
     let (mode, owner, time) = (status.mode(), (status.uid(), status.gid()), (status.mtime(), status.mtime_nsec()));
     let mut text = format!("{mode:o} {owner:?} {time:?} {:?} {:?}", attributes(path), fs::read_link(path).ok());
+    if status.is_file() || status.is_dir() {
+        // The first eight flags are those of users; the others describe the layout.
+        text += &format!(" flags {:x}", sys::fs::flags::get(File::open(path).unwrap().as_fd()).unwrap() & 0xff);
+    }
     if status.is_file() {
         let (pages, content) = (allocated_pages(path), xxh3_64(&fs::read(path).unwrap()));
         text += &format!(" size {} content {content:x} pages {pages:?}", status.len());

@@ -1,14 +1,13 @@
 //! A consistent copy stays usable, however little room its file system has and wherever its replacement breaks off.
 
-use std::os::unix::net::UnixStream;
-use std::sync::{Arc, mpsc};
-use std::thread::JoinHandle;
+use std::sync::mpsc;
 use std::time::Duration;
 
-use volumes::transfer::{Backlog, Transfer, recover, serve_standby};
-use volumes::{CopyState, ImageSpec, Location, Root, StorageError};
+use volumes::CopyState;
+use volumes::transfer::Backlog;
 
-use super::snapshot::{Snapshot, assert_same, snapshot};
+use super::links::{change, content, image, open, refresh, standby, state};
+use super::snapshot::assert_same;
 use super::support::{Link, Node, OWNER, directory, isolated, sh};
 
 /// Each of these frees 15 MB of the volume and fills as much, which an image of 32 MB can't hold at once.
@@ -20,42 +19,6 @@ const RELOADS: [&str; 6] = [
     "fallocate -p -l 15M y; touch z; fallocate -n -l 15M z",
     "truncate -s 0 z; head -c 15M /dev/urandom >b",
 ];
-
-fn image() -> Location {
-    Location::Image(ImageSpec::new(OWNER.to_owned(), 32 << 20, 0))
-}
-
-fn open(node: &Node, location: &Location) -> Root {
-    node.storage.open_or_create(location).unwrap()
-}
-
-fn change(tree: &Root, script: &str) {
-    sh(&format!("cd {}; {}; sync -f .", tree.proc_path().display(), script.replace(';', "; sync -f .;")));
-}
-
-fn content(node: &Node, location: &Location) -> Snapshot {
-    snapshot(&open(node, location).proc_path(), false)
-}
-
-fn state(node: &Node, location: &Location) -> CopyState {
-    recover(&node.storage);
-    open(node, location).mark().unwrap().unwrap().state
-}
-
-fn standby(from: &Node, to: &Node, location: &Location) -> (Transfer, JoinHandle<()>) {
-    let ((ours, theirs), storage) = (UnixStream::pair().unwrap(), Arc::clone(&to.storage));
-    let target = std::thread::spawn(move || drop(serve_standby(theirs, &storage, drop)));
-    let mut transfer = Transfer::new(ours, &from.storage);
-    transfer.set_standby();
-    assert_eq!(transfer.plan_tree(&[OWNER], location, location).unwrap(), None);
-    (transfer, target)
-}
-
-fn refresh(transfer: &mut Transfer) -> Result<u64, StorageError> {
-    transfer.approach_point()?;
-    transfer.capture()?;
-    transfer.commit_point()
-}
 
 fn migrate(from: &Node, to: &Node) {
     let mut link = Link::new(from, to);
@@ -164,5 +127,41 @@ fn a_pause_never_waits_for_the_link_and_the_journal_is_bounded() {
         transfer.capture().unwrap();
         transfer.commit_point().unwrap();
         assert_same(&a.snapshot(), &b.snapshot(), "after a commit");
+    });
+}
+
+#[test]
+fn a_full_image_is_refreshed_and_migrates() {
+    isolated(|| {
+        let [a, b] = ["a", "b"].map(Node::on_tmpfs);
+        let tree = open(&a, &image());
+        let (mut transfer, _target) = standby(&a, &b, &image());
+        // The copy gets these files in another order than the source, and so has more extents.
+        change(&tree, "for n in $(seq 40); do head -c 40k /dev/urandom >$n; done".replace(';', "\n").as_str());
+        refresh(&mut transfer).unwrap();
+        let fill = "dd if=/dev/urandom of=dump bs=4k oflag=append conv=notrunc || true";
+        change(&tree, &format!("rm $(seq 1 2 40); {fill}; {fill}"));
+        refresh(&mut transfer).unwrap();
+        assert_same(&content(&a, &image()), &content(&b, &image()), "after a refresh");
+        change(&tree, &format!("rm dump $(seq 2 4 40); {fill}; {fill}"));
+        transfer.set_migrating(true).unwrap();
+        transfer.last_round().unwrap();
+        assert_same(&content(&a, &image()), &content(&b, &image()), "after a migration");
+    });
+}
+
+#[test]
+fn a_migration_needs_no_margin_on_the_standbys_disk() {
+    isolated(|| {
+        let [a, b] = ["a", "b"].map(Node::on_ext4);
+        a.sh("echo >table");
+        sh("mkdir b/srv");
+        let (mut transfer, _target) = standby(&a, &b, &directory());
+        refresh(&mut transfer).unwrap();
+        sh("fallocate -l $(($(df -B1 --output=avail b | tail -1) - 1100000)) b/other");
+        a.sh("head -c 1M /dev/urandom >table");
+        transfer.set_migrating(true).unwrap();
+        transfer.last_round().unwrap();
+        assert_same(&a.snapshot(), &b.snapshot(), "after the migration");
     });
 }

@@ -56,6 +56,7 @@ impl World {
             std::thread::spawn(move || drop(serve_standby(theirs, &storage, move |_| commits.send(()).unwrap())));
         let mut transfer = Transfer::new(ours, &self.source.storage);
         transfer.set_standby();
+        transfer.set_migrating(false).unwrap();
         assert_eq!(transfer.plan_tree(&[OWNER], &self.location, &self.location).unwrap(), None, "{when}");
         transfer.round().unwrap();
         let mut applying = Duration::from_millis(5);
@@ -92,6 +93,7 @@ impl World {
         self.standby = Node::on_tmpfs("b");
         recover(&self.standby.storage);
         self.check(&format!("after the recovery {when}"));
+        assert!(!self.standby.storage.open(&self.location).unwrap().unwrap().is_altered(OWNER).unwrap(), "{when}");
     }
 }
 

@@ -13,7 +13,8 @@ use volumes::{Location, Storage};
 
 use super::snapshot::{Snapshot, assert_same, snapshot};
 
-pub const OWNER: &str = "0123456789abcdef0123456789abcdef";
+/// With two equal halves, an image would get the file system ID 0, which fanotify refuses.
+pub const OWNER: &str = "0123456789abcdeffedcba9876543210";
 /// The volume's path on each node.
 pub const DATA: &str = "/srv/data";
 const TOP: &str = "MIGD_TEST_TOP";

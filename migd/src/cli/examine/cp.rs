@@ -19,7 +19,7 @@ One of SOURCE and DEST is JOB:PATH, where PATH is relative to the job's root. Th
 Write a local path with a colon as ./a:b.
 
 As with docker cp, directories are copied recursively. If DEST is a directory, SOURCE is copied into it, or only its content \
-if SOURCE ends with /. Otherwise the copy is named DEST. The job is not paused.";
+if SOURCE ends with /. Otherwise the copy is named DEST. The job is not paused, and gets all files or none.";
 
 /// Arguments of `migd cp`.
 #[derive(Debug, clap::Args)]

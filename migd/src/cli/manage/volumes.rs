@@ -307,6 +307,7 @@ fn state(copy: &CopyView) -> String {
                 age(unix_ms().saturating_sub(since_ms))
             )
         }
+        _ if copy.altered => format!("{}, changed by another program", copy.state),
         (state, _) => state.to_string(),
     }
 }

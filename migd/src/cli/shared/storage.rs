@@ -59,8 +59,8 @@ impl VolumeArg {
 #[derive(Debug, clap::Args)]
 pub struct StaleArgs {
     /// If a volume's current copy is unavailable, use a stale copy up to this old, such as 10m or 2h. All newer changes
-    /// are lost
-    #[arg(long, value_name = "AGE", value_parser = super::duration::parse, help_heading = HEADING)]
+    /// are lost. `any` also accepts a copy that another program has changed
+    #[arg(long, value_name = "AGE", value_parser = parse_age, help_heading = HEADING)]
     allow_stale: Option<Duration>,
 }
 
@@ -107,6 +107,10 @@ impl StorageArgs {
         request.allow_stale_ms = self.stale.allowed_ms();
         request
     }
+}
+
+fn parse_age(text: &str) -> Result<Duration, String> {
+    if text == "any" { Ok(Duration::from_millis(lifecycle::copies::ANY_AGE_MS)) } else { super::duration::parse(text) }
 }
 
 impl StaleArgs {

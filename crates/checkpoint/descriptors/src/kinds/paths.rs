@@ -221,7 +221,10 @@ pub(crate) fn open(image: &PathImage, flags: i32) -> io::Result<OwnedFd> {
     let path = in_group.as_ref().map_or(OsStr::from_bytes(&image.path), |path| path.as_os_str());
     // An O_PATH fd of a symbolic link has O_NOFOLLOW in its flags, so the link itself is reopened.
     let flags = open_flags(flags) | libc::O_NOCTTY;
-    let fd = fd::open_at(None, path, flags, 0)?;
+    // A file may have become append-only or immutable after the job opened it. A log may be the target's own file.
+    let is_jobs = matches!(image.what, PathKind::Regular { .. }) && !is_log(flags);
+    let file = || is_jobs.then(|| fd::open_at(None, path, libc::O_RDONLY | libc::O_NONBLOCK, 0).ok()).flatten();
+    let fd = sys::fs::flags::overriding(|| Vec::from_iter(file()), || fd::open_at(None, path, flags, 0))?;
     if image.is_made_for_the_move {
         std::fs::remove_file(path)?;
     }

@@ -20,6 +20,7 @@ use daemon_node::task::boxed;
 use daemon_node::timing::TIMING;
 use daemon_storage::containers::distribution;
 use daemon_storage::copies;
+use daemon_storage::staleness::ALTERED;
 use daemon_storage::standby::{last_refresh, sender};
 use daemon_storage::standby_link::{Pauses, Refresh};
 
@@ -30,6 +31,8 @@ const TICK: Duration = Duration::from_millis(250);
 /// The delays before a new link is opened after a failure. Each link first compares both copies in full.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
+/// How long a failure's report waits for the standby node to examine its copies.
+const EXAMINE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The least interval between comparisons of a job's binds with their copies, each of which walks both trees.
 const BINDS_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -80,6 +83,10 @@ impl Keeper {
                 // A migration to the standby's node closes the link.
                 let failure =
                     self.keep(&setting).await.err().filter(|_| !job.is_departing() && setting_of(&job).is_some());
+                let failure = match failure {
+                    Some(error) => Some(self.examine_copy(error).await),
+                    None => None,
+                };
                 let is_repeated = failure.is_some_and(|error| !self.note_failure(&error));
                 delay = if is_repeated { RETRY_MAX.min(delay * 2) } else { RETRY_MIN };
                 job.wait(delay, |phase| matches!(phase, Phase::Ended(_))).await;
@@ -129,6 +136,10 @@ impl Keeper {
                     }
                 };
                 is_pausable = refreshed.is_ok();
+                for place in link.take_rescued().await? {
+                    let event = job.event("standby").with("status", "repaired").with("to", &target.name);
+                    node.events.emit(event.with("kept_as", place.display()));
+                }
                 match refreshed {
                     Ok(()) => self.note_success(&target),
                     // A migration has paused the job.
@@ -153,16 +164,32 @@ impl Keeper {
     }
 
     async fn choose(&mut self, setting: &Standby) -> Result<NodeAddress, ApiError> {
-        let (name, since_ms) = match &self.failing {
-            Some((name, since)) if since.elapsed() < TIMING.replace_after => (name.clone(), None),
+        let name = match &self.failing {
+            Some((name, since)) if since.elapsed() < TIMING.replace_after => name.clone(),
             failing => choice::choose(&self.node, &self.job, setting, failing.as_ref().map(|it| &*it.0)).await?,
         };
+        let held = choice::held_by(&self.node, &self.job, &name).await;
         self.update(|status| {
             let is_same = status.node.replace(name.clone()).is_some_and(|former| former == name);
-            status.since_ms = since_ms.max(status.since_ms.filter(|_| is_same));
+            status.since_ms = held.map_or(status.since_ms.filter(|_| is_same), |held| held.since_ms);
         });
         let member = self.node.members.find(&name).await?;
         Ok(NodeAddress { name, peer: member.peer, hops: member.hops })
+    }
+
+    /// Asks the standby node what a link that has failed with this error has left. Returns the cause of the failure.
+    async fn examine_copy(&self, error: ApiError) -> ApiError {
+        let Some(name) = self.job.standby().as_ref().and_then(|status| status.node.clone()) else { return error };
+        let asked = tokio::time::timeout(EXAMINE_TIMEOUT, choice::held_by(&self.node, &self.job, &name)).await;
+        let Ok(Some(held)) = asked else { return error };
+        let had_age = self.job.standby().as_ref().is_some_and(|status| status.since_ms.is_some());
+        self.update(|status| status.since_ms = held.since_ms);
+        match held.is_altered && had_age {
+            true => {
+                ApiError::new(ErrorKind::Conflict, format!("the copy on node {name} {ALTERED}, and is being repaired"))
+            }
+            false => error,
+        }
     }
 
     fn note_success(&mut self, target: &NodeAddress) {

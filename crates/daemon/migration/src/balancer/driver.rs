@@ -159,6 +159,9 @@ impl Surroundings for Cluster<'_> {
         if job.is_busy() {
             return Err("it is being stopped or updated".to_owned());
         }
+        if self.node.migrations.storage.volumes.has_writers(job.id()) {
+            return Err("files are being copied into it".to_owned());
+        }
         let eligibility = self.eligibility.get_or_init(|| Eligibility::new(&self.node.placement));
         eligibility.may_go(&job, node).map_err(|refusal| match refusal {
             Refusal::Drained => format!("node {node} is drained"),

@@ -268,6 +268,7 @@ impl Migration<'_> {
         if !report.obstacles.iter().all(preflight::is_momentary) || preflight::awaits_pages(&report.obstacles) {
             return Ok(MigrationOutcome::refused(report.obstacles));
         }
+        self.end_writers().await?;
         self.allowance.reserve_for_store(store_latency);
         attach::record(&self.node.storage, self.job, &storage).await?;
         if !report.notes.is_empty() {
@@ -321,6 +322,12 @@ impl Migration<'_> {
         }
         leaving.end().await;
         outcome
+    }
+
+    /// Lets each `migd cp` into the job finish or undo its changes. No other begins while the job departs.
+    async fn end_writers(&self) -> Result<(), ApiError> {
+        let id = self.job.id().to_owned();
+        attach::blocking(&self.node.storage, move |node| node.volumes.end_writers(&id)).await
     }
 
     /// Sends the layers of a container's image that the target lacks.
@@ -434,6 +441,7 @@ impl Migration<'_> {
         if let Some(obstacle) = checkpoint_link::obstacle(self.job, &record) {
             return Ok(MigrationOutcome::refused(vec![obstacle]));
         }
+        self.end_writers().await?;
         let storage = self.job.storage();
         let mut plan = preflight::covering(&storage);
         (plan.checker, plan.copied) = (Checker::Restore, plan.covered.clone());

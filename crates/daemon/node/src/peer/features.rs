@@ -48,6 +48,8 @@ pub enum Feature {
     Lineage = 21,
     /// [`api::ContainerOptions::shares_pids`].
     SharedPids = 22,
+    /// File flags and renamed directories in transfers, and the seals and repairs of standby copies.
+    VerifiedCopies = 23,
 }
 
 /// The features that a peer has. Release 0.1.0 has none.
@@ -57,7 +59,7 @@ pub struct Features(u32);
 
 impl Features {
     /// Those of this release.
-    pub const OWN: Features = Features::up_to(Feature::SharedPids);
+    pub const OWN: Features = Features::up_to(Feature::VerifiedCopies);
 
     pub(crate) const fn up_to(last: Feature) -> Features {
         Features(last as u32)

@@ -3,6 +3,7 @@
 //! The mounts are attached nowhere, so that not even a crash leaves one behind. A private directory is empty and
 //! read-only, since its files ended with the job.
 
+use std::cell::RefCell;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -26,8 +27,8 @@ use crate::{copies, own_copy, records};
 
 pub struct IdleRoot {
     tree: OwnedFd,
-    /// The records of the job's volumes when they were mounted.
-    pub volumes: Vec<StoredVolume>,
+    /// The records of the job's volumes when they were mounted, or fenced.
+    pub volumes: RefCell<Vec<StoredVolume>>,
     _image: Option<images::Image>,
     /// Keeps the job from starting. It is dropped last.
     _reservation: Option<Reservation>,
@@ -100,7 +101,12 @@ impl IdleRoot {
             storage.image_of(container).map(|image| session.wait(distribution::ensure(node, image))).transpose()?;
         let layers = image.as_ref().map(images::Image::layers).unwrap_or_default();
         let tree = sys::helper_thread::run("idle root", || assemble(&sources, layers, node.paths.root()));
-        Ok(IdleRoot { tree: tree.map_err(|error| failed(&error))?, volumes, _image: image, _reservation: reservation })
+        Ok(IdleRoot {
+            tree: tree.map_err(|error| failed(&error))?,
+            volumes: volumes.into(),
+            _image: image,
+            _reservation: reservation,
+        })
     }
 
     /// A path by which this process reaches the root.

@@ -91,7 +91,9 @@ impl<'a> Incoming<'a> {
         let exists = self.check_directory()?;
         session.wait(records::put(&session.node.store, before, &self.volume))?;
         let kept = exists.then_some(kept);
-        let rename = |from: &Path, to: &Path, flags| rustix::fs::renameat_with(CWD, from, CWD, to, flags);
+        let rename = |from: &Path, to: &Path, flags| {
+            volumes::overriding_flags(&[from, to], || Ok(rustix::fs::renameat_with(CWD, from, CWD, to, flags)?))
+        };
         let swap = || {
             let mut new = self.sibling();
             // The old content must never have the sibling's name, under which it would be deleted after a crash.

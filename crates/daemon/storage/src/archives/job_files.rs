@@ -1,5 +1,11 @@
 //! The job's side of `migd cp`. A running job's files are reached through the root of its init, so its mounts apply.
+//!
+//! A copy into a job is a [`Writer`]. Its files have temporary names, which no transfer or archive includes, until all are
+//! complete.
 
+use std::cell::Cell;
+use std::fmt::Display;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -10,12 +16,18 @@ use daemon_node::node::Node;
 use daemon_node::node::containers::Part;
 use daemon_node::node::locate::{self, Located};
 use daemon_node::node::registry::{JobStatus, LocalJob, Phase};
-use volumes::archive::{self, ArchiveError, Destination};
+use lifecycle::copies::Writing;
+use volumes::Writer;
+use volumes::archive::{self, Destination};
 
 use super::idle_root::IdleRoot;
+use super::leftovers::Copying;
 use super::session::Session;
 use crate::job_root::{JobRoot, Pinned};
-use crate::records;
+use crate::own_copy::{self, Scan};
+use crate::{copies, leaving, records};
+
+const REPEAT: &str = "repeat the command";
 
 /// Finds a job that is on a node.
 pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError> {
@@ -45,16 +57,32 @@ pub fn receive(
     preserves: bool,
 ) -> Result<ArchiveOutcome, ApiError> {
     let files = JobFiles::open(session, selector, "to")?;
+    let (writer, _copying) = files.begin_writing(session)?;
     let failed = |error| session.failed(&files.action, error);
-    files.require_settled(session)?;
     let destination = Destination::find(&files.root(), path).map_err(failed)?;
-    let unpack = if extracts { Destination::extract } else { Destination::receive };
-    unpack(destination, &mut session.input()?, preserves).map_err(|error| match error {
-        ArchiveError::Invalid(_) if extracts => failed(error).hint("nothing was changed"),
-        _ => failed(error),
-    })?;
-    files.require_settled(session)?;
-    Ok(session.outcome(Vec::new()))
+    let (refusal, has_placed_files) = (Cell::new(None), Cell::new(false));
+    let confirm = || match files.require_same(session) {
+        Ok(()) => {
+            has_placed_files.set(true);
+            Ok(())
+        }
+        Err(error) => {
+            refusal.set(Some(error));
+            Err(io::ErrorKind::ConnectionAborted.into())
+        }
+    };
+    let unpack = if extracts { Destination::extract_whole } else { Destination::receive_whole };
+    let Err(error) = unpack(destination, &mut session.input_of(&writer)?, preserves, &confirm) else {
+        return Ok(session.outcome(Vec::new()));
+    };
+    let state = if has_placed_files.get() { "the files that were complete stay" } else { "nothing was changed" };
+    let interruption = writer.is_interrupted().then(|| {
+        session.failed(&files.action, "a migration or another command needs its files, and has interrupted the copy")
+    });
+    Err(match refusal.take().or(interruption) {
+        Some(error) => error.hint(format!("{state}; {REPEAT}")),
+        None => failed(error).hint(state),
+    })
 }
 
 struct JobFiles {
@@ -79,7 +107,7 @@ impl JobFiles {
         let root = if job.ended().is_some() {
             Root::Idle(IdleRoot::mount(session, &action, &job, part.added())?)
         } else {
-            let absent = || session.failed(&action, "it is starting or migrating").hint("repeat the command");
+            let absent = || session.failed(&action, "it is starting or migrating").hint(REPEAT);
             let root = session
                 .wait(JobRoot::of(&job))?
                 .filter(|_| !matches!(status.phase, Phase::Starting | Phase::Receiving));
@@ -95,19 +123,48 @@ impl JobFiles {
         }
     }
 
-    /// Fails if a transfer to another node may miss what is written now.
-    fn require_settled(&self, session: &Session) -> Result<(), ApiError> {
+    /// Registers the copy as a writer, and then checks that the files are the current ones. An operation that takes them away
+    /// begins by changing what is checked, and then ends the writers. So one of the two always sees the other.
+    fn begin_writing<'a>(&self, session: &'a Session) -> Result<(Writer, Copying<'a>), ApiError> {
+        let (node, failed) = (&session.node, |cause: &dyn Display| session.failed(&self.action, cause).hint(REPEAT));
+        let refuse_if_migrating = || if self.job.is_departing() { Err(failed(&"it is migrating")) } else { Ok(()) };
+        refuse_if_migrating()?;
+        let volumes = match &self.root {
+            Root::Running(..) => Vec::from_iter(self.job.storage().volumes().map(|it| it.moved_to(&node.name))),
+            Root::Idle(root) => Vec::from_iter(root.volumes.borrow().iter().map(|stored| stored.record.clone())),
+        };
+        let ids = volumes.iter().map(|volume| volume.id.clone()).chain([self.job.id().to_owned()]);
+        let writer = node.volumes.begin_writing(ids.collect()).map_err(|error| failed(&error))?;
+        refuse_if_migrating()?;
+        self.require_same(session)?;
+        for (index, volume) in volumes.iter().enumerate() {
+            // A job keeps its mount of a directory that has left its path.
+            let Some(copy) = own_copy::examine(node, volume, Scan::Never).ok().flatten() else { continue };
+            match (copy.write(&copies::seen_from(&node.name, volume)), &self.root) {
+                (Ok(Writing::AfterFence), Root::Idle(root)) => {
+                    let stored = &mut root.volumes.borrow_mut()[index];
+                    *stored = session.wait(leaving::fence(node, stored))?;
+                }
+                (Ok(_), _) => {}
+                (Err(_), _) => return Err(failed(&format_args!("its volume {} has left that node", volume.name()))),
+            }
+        }
+        Ok((writer, Copying::note(&node.volumes, &volumes)))
+    }
+
+    /// Fails unless the files are still the job's.
+    fn require_same(&self, session: &Session) -> Result<(), ApiError> {
         let cause = match &self.root {
             Root::Running(_, before) => {
-                let is_settled =
-                    self.job.status() == *before && before.phase == Phase::Running && !self.job.is_departing();
-                (!is_settled).then_some("it is migrating, has migrated or has exited")
+                let is_same = self.job.status() == *before && before.phase == Phase::Running;
+                (!is_same).then_some("it is migrating, has migrated or has exited")
             }
             Root::Idle(root) => {
                 let all = session.wait(records::list(&session.node.store))?;
-                root.volumes.iter().any(|it| !all.contains(it)).then_some("another job or command has taken its volume")
+                let is_taken = root.volumes.borrow().iter().any(|it| !all.contains(it));
+                is_taken.then_some("another job or command has taken its volume")
             }
         };
-        cause.map_or(Ok(()), |cause| Err(session.failed(&self.action, cause).hint("repeat the command")))
+        cause.map_or(Ok(()), |cause| Err(session.failed(&self.action, cause).hint(REPEAT)))
     }
 }

@@ -4,14 +4,19 @@ use std::io::{self, BufRead, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::archive::{self, ArchiveEvent, ArchiveOutcome};
 use api::{ApiError, ErrorKind};
 use cluster_addr::VolumeRecord;
 use tokio::runtime::Handle;
+use volumes::Writer;
 use volumes::archive::{ArchiveError, Packer};
 
 use crate::context::StorageContext;
+
+/// How often a [`Writer`] that waits for its client checks whether it is interrupted.
+const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct Session {
     pub node: Arc<StorageContext>,
@@ -31,6 +36,7 @@ impl Session {
         // Closing a connection with unread data could discard the result on its way to another node.
         let ended = archive::send_event(&mut &self.socket, &last)
             .and_then(|()| self.socket.shutdown(Shutdown::Write))
+            .and_then(|()| self.socket.set_read_timeout(None))
             .and_then(|()| io::copy(&mut &self.socket, &mut io::sink()));
         if let Err(error) = ended {
             tracing::debug!(%error, ?last, "the client of an archive has disconnected");
@@ -49,7 +55,13 @@ impl Session {
     /// Asks for the client's stream.
     pub fn input(&self) -> Result<Input<'_>, ApiError> {
         self.tell(&ArchiveEvent::Ready)?;
-        Ok(Input { socket: &self.socket, data: Vec::new(), consumed: 0, has_ended: false })
+        Ok(Input { socket: Socket(&self.socket, None), data: Vec::new(), consumed: 0, has_ended: false })
+    }
+
+    /// As [`Session::input`], with a stream that fails once `writer` is interrupted.
+    pub fn input_of<'a>(&'a self, writer: &'a Writer) -> Result<Input<'a>, ApiError> {
+        self.socket.set_read_timeout(Some(INTERRUPT_POLL_INTERVAL)).map_err(ApiError::internal)?;
+        Ok(Input { socket: Socket(&self.socket, Some(writer)), ..self.input()? })
     }
 
     /// Sends an archive, which is complete only if `confirm` succeeds after the last file was read.
@@ -74,10 +86,24 @@ impl Session {
 
 /// The client's stream.
 pub struct Input<'a> {
-    socket: &'a UnixStream,
+    socket: Socket<'a>,
     data: Vec<u8>,
     consumed: usize,
     has_ended: bool,
+}
+
+struct Socket<'a>(&'a UnixStream, Option<&'a Writer>);
+
+impl Read for Socket<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while !self.1.is_some_and(Writer::is_interrupted) {
+            match self.0.read(buffer) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                read => return read,
+            }
+        }
+        Err(io::ErrorKind::ConnectionAborted.into())
+    }
 }
 
 impl BufRead for Input<'_> {

@@ -152,6 +152,7 @@ impl Conversion {
     fn copy(&self, node: &StorageContext, image: Option<&images::Image>) -> Result<(), StorageError> {
         let failed = |source| StorageError::File { side: Side::Local, path: PathBuf::from(&self.target), source };
         let missing = || failed(io::Error::other("there is no such directory"));
+        let _lock = self.former.as_ref().map(|former| node.volumes.lock(&former.id)).transpose()?;
         let from = self.former.as_ref().map_or_else(|| Location::directory(Path::new(&self.target)), copies::location);
         let from = node.volumes.open(&from)?.ok_or_else(missing)?;
         let to = node.volumes.open(&copies::location(&self.volume))?.ok_or_else(missing)?;

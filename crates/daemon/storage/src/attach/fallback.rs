@@ -6,12 +6,12 @@ use std::sync::Arc;
 use api::{ApiError, CopyStatus, CopyView, ErrorKind, Event, JobDefinition, Recovery, RequestedSource, unix_ms};
 use cluster_addr::{NodeRecord, VolumeRecord};
 use daemon_node::task::boxed;
-use lifecycle::copies::{Refusal, VolumeCopy};
+use lifecycle::copies::{ANY_AGE_MS, Refusal, VolumeCopy};
 
 use super::Start;
 use crate::context::StorageContext;
 use crate::copies::{self, Gap};
-use crate::staleness::{age, is_allowed};
+use crate::staleness::{ALTERED, age, is_allowed};
 use crate::{own_copy, records, registration, survey};
 
 /// Why the current copy of a volume is unavailable.
@@ -63,12 +63,19 @@ impl Absence {
             remedies.push(format!("repair node {0}, or if it is permanently down: migd node forget {0}", volume.node));
         }
         let stale = match self.copy.and_then(|copy| copy.complete_until_ms(&copies::seen_from(&node.name, volume))) {
-            Some(since_ms) => Some((node.name.clone(), since_ms)),
-            None => survey::one(node, volume).await.newest_stale().and_then(|it| Some((it.node.clone(), it.since_ms?))),
+            Some(since_ms) => Some((node.name.clone(), Some(since_ms))),
+            None => {
+                let found = survey::one(node, volume).await;
+                let best = found.newest_stale().or_else(|| found.copies.iter().find(|copy| copy.altered));
+                best.map(|copy| (copy.node.clone(), copy.since_ms))
+            }
         };
         if let Some((holder, since_ms)) = &stale {
-            let (age, enough) = age(*since_ms);
-            message += &format!(", and the stale copy on node {holder} is {age} old");
+            let (state, enough, loss) = match since_ms.map(age) {
+                Some((age, enough)) => (format!("is {age} old"), enough, "and lose all later changes"),
+                None => (ALTERED.to_owned(), "any".to_owned(), "although files may be missing or wrong"),
+            };
+            message += &format!(", and the stale copy on node {holder} {state}");
             let command = match (job, *holder == node.name) {
                 (Some(job), true) => format!(": migd start {job} --allow-stale {enough}"),
                 // A job that waits to be restarted can't change its node.
@@ -78,7 +85,7 @@ impl Absence {
                 (None, true) => format!(", add: --allow-stale {enough}"),
                 (None, false) => format!(", add: --allow-stale {enough} --node {holder}"),
             };
-            remedies.push(format!("to start on that copy and lose all later changes{command}"));
+            remedies.push(format!("to start on that copy {loss}{command}"));
         } else if self.gap.is_none() {
             message += &format!(", and node {} has no complete copy", node.name);
         }
@@ -142,6 +149,7 @@ pub async fn best_nodes(
     for found in found.iter().filter(|found| !(may_fetch && found.has_current())) {
         for name in &members {
             let (added, since_ms) = match found.copies.iter().find(|it| it.node == *name && is_usable(it, allowed_ms)) {
+                Some(copy) if copy.altered => (1, 0),
                 Some(copy) => (1, copy.since_ms.unwrap_or(u64::MAX)),
                 None if is_new_layer(&found.record, allowed_ms) => (0, found.record.created_ms),
                 None => continue,
@@ -176,14 +184,20 @@ pub async fn check_copies(
             continue;
         }
         let (name, holder) = (volume.name(), &target.name);
-        return Err(match copy.and_then(|copy| copy.since_ms).map(age) {
+        return Err(match copy.as_ref().and_then(|copy| copy.since_ms).map(age) {
             Some((age, enough)) => ApiError::new(
                 ErrorKind::Conflict,
                 format!("the copy of volume {name} on node {holder} is {age} old, which is too old for --allow-stale"),
             )
             .hint(format!("accept older copies: migd update --allow-stale {enough} {job}")),
-            None => ApiError::new(ErrorKind::Conflict, format!("node {holder} has no complete copy of volume {name}"))
-                .hint(format!("wait for the standby copy, whose state this shows: migd inspect {job}")),
+            None => {
+                let message = match copy.is_some_and(|copy| copy.altered) {
+                    true => format!("the copy of volume {name} on node {holder} {ALTERED}"),
+                    false => format!("node {holder} has no complete copy of volume {name}"),
+                };
+                ApiError::new(ErrorKind::Conflict, message)
+                    .hint(format!("wait for the standby copy, whose state this shows: migd inspect {job}"))
+            }
         });
     }
     Ok(())
@@ -200,7 +214,9 @@ pub async fn has_current_copies(node: &Arc<StorageContext>, definition: &JobDefi
 }
 
 fn is_usable(copy: &CopyView, allowed_ms: Option<u64>) -> bool {
-    copy.state == CopyStatus::Current || is_allowed(copy.since_ms, allowed_ms)
+    copy.state == CopyStatus::Current
+        || is_allowed(copy.since_ms, allowed_ms)
+        || copy.altered && allowed_ms == Some(ANY_AGE_MS)
 }
 
 async fn volumes_of(node: &StorageContext, definition: &JobDefinition) -> Result<Vec<VolumeRecord>, ApiError> {

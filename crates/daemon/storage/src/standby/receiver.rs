@@ -18,6 +18,7 @@ use daemon_node::task::boxed;
 use lifecycle::copies::Refusal;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use volumes::transfer::StandbyEvent;
 
 use crate::context::StorageContext;
 use crate::own_copy::{self, Scan};
@@ -48,9 +49,13 @@ pub async fn serve(node: &Arc<StorageContext>, mut stream: PeerStream, link: req
         return stream.refuse(error).await;
     }
     let (link, storage) = (connection::accept(stream).await?, Arc::clone(&node.volumes));
-    let on_point = move |time: volumes::Time| *since_ms.lock() = Some(time.unix_ms());
+    let own = Arc::downgrade(&incoming);
+    let report = move |event| match event {
+        StandbyEvent::Point(time) => *since_ms.lock() = Some(time.unix_ms()),
+        StandbyEvent::Altered => own.upgrade().iter().for_each(|incoming| incoming.close()),
+    };
     crate::standby_link::release_memory().await;
-    let served = tokio::task::spawn_blocking(move || volumes::transfer::serve_standby(link, &storage, on_point)).await;
+    let served = tokio::task::spawn_blocking(move || volumes::transfer::serve_standby(link, &storage, report)).await;
     // Deciding a migration's outcome may take long, and leaves the copy consistent.
     drop((incoming, _running));
     receive::conclude(node, served.map_err(io::Error::other)?, &arriving).await
