@@ -6,16 +6,22 @@
 //
 // For 1 it drops the table beside FILE and loads another, as a database would, and returns 1. A table takes 70% of a
 // small file system.
+//
+// For 2 it appends to the append-only file `audit`, rewrites the immutable file `vault/key` in its immutable directory, and
+// returns 2. Without the capability for these flags, they get only no-dump.
 
 #include <fcntl.h>
 #include <libgen.h>
+#include <linux/fs.h>
 #include <netinet/in.h>
 #include <signal.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/ioctl.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/statvfs.h>
 #include <sys/time.h>
 #include <unistd.h>
@@ -41,6 +47,35 @@ static int reload(const char *directory) {
     return is_done;
 }
 
+static void protect(int file, int protection) {
+    int flags = 0;
+    ioctl(file, FS_IOC_GETFLAGS, &flags);
+    flags = (flags & ~(FS_APPEND_FL | FS_IMMUTABLE_FL)) | FS_NODUMP_FL;
+    int all = flags | protection;
+    if (ioctl(file, FS_IOC_SETFLAGS, &all)) ioctl(file, FS_IOC_SETFLAGS, &flags);
+}
+
+static int set_flags(const char *directory) {
+    int top = open(directory, O_RDONLY), audit = openat(top, "audit", O_WRONLY | O_CREAT | O_APPEND, 0600);
+    protect(audit, FS_APPEND_FL);
+    mkdirat(top, "vault", 0700);
+    int vault = openat(top, "vault", O_RDONLY), old = openat(vault, "key", O_RDONLY);
+    protect(vault, 0);
+    protect(old, 0);
+    unlinkat(vault, "key", 0);
+    int key = openat(vault, "key", O_WRONLY | O_CREAT, 0600), is_done = write(key, "k", 1) == 1 && write(audit, "a", 1) == 1;
+    protect(key, FS_IMMUTABLE_FL);
+    protect(vault, FS_IMMUTABLE_FL);
+    for (int *file = (int[]){top, audit, vault, old, key}, count = 5; count--; file++) close(*file);
+    return is_done;
+}
+
+static int execute(uint64_t number, int file, const char *directory) {
+    if (number == 1) return reload(directory);
+    if (number == 2) return set_flags(directory);
+    return write(file, &number, 8) == 8 && fdatasync(file) == 0;
+}
+
 static void serve(int client, int file, const char *directory, uint64_t version) {
     struct timeval timeout = {.tv_sec = 2};
     uint64_t number, chunk[512];
@@ -50,7 +85,7 @@ static void serve(int client, int file, const char *directory, uint64_t version)
         send(client, &version, 8, MSG_NOSIGNAL);
         for (ssize_t at = 0, length; (length = pread(file, chunk, sizeof chunk, at)) > 0; at += length)
             send(client, chunk, length, MSG_NOSIGNAL);
-    } else if (number == 1 ? reload(directory) : write(file, &number, 8) == 8 && fdatasync(file) == 0) {
+    } else if (execute(number, file, directory)) {
         send(client, &number, 8, MSG_NOSIGNAL);
     }
 }

@@ -7,14 +7,15 @@ use tests::wait::eventually;
 
 use super::cluster::{Cluster, NODES};
 use super::commands::{self, Attempt, FAILOVER, RUNNING, Turn};
-use super::copies;
 use super::history::{Fact, State};
 use super::jobs::Job;
 use super::remedies::{self, Obstacles};
+use super::{copies, files, stream};
 
 /// Leaves every job running.
-pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
+pub fn after_round(cluster: &Cluster, jobs: &[Job], has_cut_power: bool, rng: &mut Rng) {
     eventually(|| cluster.check_whole());
+    stream::remove(cluster);
     for node in NODES {
         assert!(!cluster.daemon_log(node).contains("panicked"), "the daemon of node {node} has panicked");
     }
@@ -40,6 +41,8 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
             eventually(|| bring_up(cluster, job).inspect_err(clear));
         }
         eventually(|| check_service(cluster, job));
+        let has_lost_writes = has_cut_power || is_lost || !job.known().superseded.is_empty();
+        eventually(|| files::check(job, has_lost_writes));
         job.known().is_store_restored = false;
         if !job.known().superseded.is_empty() {
             copies::visit_superseded(cluster, job);
@@ -55,6 +58,8 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], rng: &mut Rng) {
             _ => cluster.migd(node, &format!("move {} {node}", job.name)).inspect_err(clear),
         });
         eventually(|| check_service(cluster, job));
+        eventually(|| files::check(job, has_lost_writes));
+        job.known().uploads.clear();
         revert_conversion(cluster, job, is_lost);
     }
     copies::discard_superseded(cluster);

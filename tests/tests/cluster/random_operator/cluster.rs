@@ -64,7 +64,7 @@ impl Cluster {
         self.logged(node, &line, || lab::call(&socket, &request).map(drop).map_err(|error| format!("{error:#}")))
     }
 
-    fn logged(&self, node: &str, line: &str, command: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+    pub fn logged(&self, node: &str, line: &str, command: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
         let (began, result) = (Instant::now(), command());
         let outcome = result.as_ref().err().map_or("ok", String::as_str);
         self.log(&format!("{node}: {line} ({:.1?}): {outcome}", began.elapsed()));
@@ -99,11 +99,17 @@ impl Cluster {
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(said) }
     }
 
-    fn execute(&self, node: &str, line: &str) -> (Output, String) {
+    /// A command line that is killed if it hangs.
+    pub fn command(&self, node: &str, line: &str) -> Command {
         let mut command = Command::new("timeout");
-        command.args(["--signal=KILL", COMMAND_TIMEOUT]).arg(binary()).arg("--json");
+        command.args(["--signal=KILL", COMMAND_TIMEOUT]).arg(binary());
         command.arg("--socket").arg(self.names.state(node).join("control.sock")).args(line.split_whitespace());
-        let output = command.current_dir("/").stdin(Stdio::null()).output().expect("migd starts");
+        command.current_dir("/").stdin(Stdio::null());
+        command
+    }
+
+    fn execute(&self, node: &str, line: &str) -> (Output, String) {
+        let output = self.command(node, &format!("--json {line}")).output().expect("migd starts");
         let said = Vec::from_iter((text(&output.stdout) + &text(&output.stderr)).split_whitespace()).join(" ");
         assert!(output.status.code().is_some() && !said.contains("panicked"), "`{line}` hangs or crashes: {said}");
         (output, said)

@@ -8,6 +8,7 @@ use fastrand::Rng;
 use super::cluster::{Cluster, NODES};
 use super::history::{Fact, State};
 use super::jobs::{Job, PORTS, unique_number};
+use super::{files, stream};
 
 pub const RUNNING: Fact = Fact::State(State::Running);
 pub const DOWN: Fact = Fact::State(State::Down);
@@ -60,6 +61,10 @@ const COMMANDS: &[(usize, Command)] = &[
     (2, Concurrent(|it| it.migd("volume prune", &[]))),
     (1, Concurrent(|it| it.migd("volume prune --force VOLUME", &[]))),
     (3, Concurrent(|it| it.job.reload(it.cluster))),
+    (4, Concurrent(|it| it.job.set_flags(it.cluster))),
+    (6, Concurrent(|it| files::upload_slowly(it.cluster, it.via, it.job, it.number))),
+    (6, Concurrent(|it| files::alter_standby(it.cluster, it.via, it.job, it.number))),
+    (6, Concurrent(|it| it.cluster.migd(it.via, &format!("move {} {}", stream::NAME, it.node)))),
     (1, Concurrent(|it| it.migd("image prune", &[]))),
     (
         1,
@@ -210,8 +215,8 @@ pub fn run(cluster: &Cluster, node: &str, job: &Job) -> Outcome {
         let _ = cluster.query(node, &format!("volume create {} --size {VOLUME_SIZE}", job.volume));
     }
     create(&turn, if turn.number.is_multiple_of(3) { "" } else { FAILOVER })?;
-    // Otherwise a later command fills the volume.
-    let _ = job.reload(cluster);
+    // Otherwise later commands fill the volume and set the flags.
+    let _ = (job.reload(cluster), job.set_flags(cluster));
     Ok(())
 }
 

@@ -57,6 +57,10 @@ pub fn rescue(cluster: &Cluster, jobs: &[Job], lost: &str, rng: &mut Rng) {
             format!("run --rm --name JOB-rescue -v VOLUME:/mnt {options} -- {}", job.appending_program(number))
         };
         let Some(options) = turn.migd(&line(""), &[]).err().and_then(|said| remedies::options(&said)) else { continue };
+        // An operator has changed that copy.
+        if options.contains(remedies::ANY_AGE) {
+            continue;
+        }
         let rescued = turn.migd(&line(&options), &[]);
         // An automatic failover may have given the volume to the job itself since the refusal.
         if rescued.as_ref().is_err_and(|said| said.contains(&format!("is in use by job {} on node", job.name))) {
@@ -111,6 +115,12 @@ pub fn discard_superseded(cluster: &Cluster) {
         }
     }
     for node in NODES {
-        cluster.sh(node, "rm -rf /srv/ledgers/*.superseded-* /srv/ledgers/*.old").expect("the node is up");
+        let paths = "/srv/ledgers/*.superseded-* /srv/ledgers/*.old";
+        cluster.sh(node, &format!("{}; rm -rf {paths}", unprotect(paths))).expect("the node is up");
     }
+}
+
+/// A command that lets these directories be removed, if they exist.
+pub fn unprotect(paths: &str) -> String {
+    format!("chattr -R -ia {paths} 2>/dev/null || true")
 }

@@ -28,6 +28,8 @@ pub struct Failure {
     pub recover: fn(&mut Scene, &mut Rng),
     /// The most replicas of a store that it can strike.
     pub replicas_max: usize,
+    /// Whether writes that weren't synced may be lost.
+    pub cuts_power: bool,
 }
 
 const PLAIN: Failure = Failure {
@@ -38,6 +40,7 @@ const PLAIN: Failure = Failure {
     end: |_| {},
     recover: |_, _| {},
     replicas_max: NODES.len(),
+    cuts_power: false,
 };
 
 pub struct Scene<'a> {
@@ -57,7 +60,7 @@ impl Drop for Scene<'_> {
 
 /// A lab starts node A with `--create`, so A restores the store, and can't be reinstalled.
 pub const FAILURES: &[Failure] = &[
-    Failure { name: "power cut", end: reboot, ..PLAIN },
+    Failure { name: "power cut", end: reboot, cuts_power: true, ..PLAIN },
     Failure { name: "killed daemon", begin: kill_daemon, longest_ms: 3000, end: start_daemon, ..PLAIN },
     Failure { name: "partition", begin: disconnect, longest_ms: 12_000, end: reconnect, ..PLAIN },
     Failure { name: "slow link", begin: limit_rate, longest_ms: 15_000, end: lift_rate, ..PLAIN },
@@ -80,9 +83,10 @@ pub const FAILURES: &[Failure] = &[
         begin: |it| past_lease(it, cut_power),
         longest_ms: 8000,
         end: reboot,
+        cuts_power: true,
         ..PLAIN
     },
-    Failure { name: "rescue", nodes: &["B", "C"], begin: strand_job, recover: rescue, ..PLAIN },
+    Failure { name: "rescue", nodes: &["B", "C"], begin: strand_job, recover: rescue, cuts_power: true, ..PLAIN },
     Failure { name: "full disk", begin: fill_disk, longest_ms: 8000, end: free_disk, ..PLAIN },
     Failure { name: "node forget", nodes: &["B", "C"], begin: disconnect, end: replace_node, ..PLAIN },
     Failure {
@@ -111,6 +115,7 @@ pub const FAILURES: &[Failure] = &[
         longest_ms: 12_000,
         end: take_over,
         replicas_max: 1,
+        cuts_power: true,
         ..PLAIN
     },
 ];
@@ -254,10 +259,12 @@ fn replace_node(scene: &mut Scene) {
     }
     eventually(|| cluster.migd("A", &format!("node forget {node}")));
     let state = cluster.names.state(node).display().to_string();
+    let unprotect = copies::unprotect("/srv/ledgers");
     // The node's jobs still create files. Without `identity`, the lab would issue a certificate.
     tests::wait::wait_until("the node is empty", || {
-        let wipe =
-            format!("rm -rf --one-file-system /srv/ledgers {state}/*; mkdir -m 700 {state}/identity; sync -f {state}");
+        let wipe = format!(
+            "{unprotect}; rm -rf --one-file-system /srv/ledgers {state}/*; mkdir -m 700 {state}/identity; sync -f {state}"
+        );
         scene.fixture.try_sh(node, &wipe).status.success()
     });
     let invitation = eventually(|| cluster.query("A", "cluster token"));

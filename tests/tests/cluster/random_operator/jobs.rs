@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, RwLock};
@@ -29,6 +30,8 @@ pub const PORTS: RangeInclusive<u16> = 7000..=7199;
 const SIDE_PORTS: u16 = 100;
 /// The request that makes a server replace its table.
 const RELOAD: u64 = 1;
+/// The request that makes it change files with flags.
+const SET_FLAGS: u64 = 2;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Job {
@@ -55,6 +58,8 @@ pub struct Known {
     pub seen_events: HashSet<(u64, String)>,
     /// For each start on a stale copy in this round, the acknowledged numbers that it may have lost.
     pub superseded: Vec<Vec<u64>>,
+    /// The numbers of the uploads since the last check, each with whether it has succeeded.
+    pub uploads: Vec<(u64, bool)>,
     /// The commands of this round that have failed with a remedy.
     pub failed: Vec<Attempt>,
     pub address: Option<Ipv4Addr>,
@@ -134,9 +139,19 @@ impl Job {
 
     /// The number of processes of its main program, or with the `suffix` `.side`, of its added container.
     pub fn instances(&self, suffix: &str) -> usize {
+        self.processes(suffix).len()
+    }
+
+    /// Its volume, as its main program sees it.
+    pub fn mounted_volume(&self) -> Result<PathBuf, String> {
+        let pid = self.processes("").pop().ok_or_else(|| format!("job {} doesn't run", self.name))?;
+        Ok(format!("/proc/{pid}/root/mnt").into())
+    }
+
+    fn processes(&self, suffix: &str) -> Vec<u32> {
         let marker = format!("{}{suffix}", self.file);
         let is_server = |pid: &u32| std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"ledger\n");
-        tests::processes::with_argument(|it| it == marker.as_bytes()).into_iter().filter(is_server).count()
+        tests::processes::with_argument(|it| it == marker.as_bytes()).into_iter().filter(is_server).collect()
     }
 
     /// The job's row in `migd ps -a`. Its client learns the address from it.
@@ -162,6 +177,11 @@ impl Job {
     /// Replaces the file that takes most of a managed volume.
     pub fn reload(&self, cluster: &Cluster) -> Result<(), String> {
         self.ask(cluster, self.port, RELOAD).map(drop)
+    }
+
+    /// Changes its append-only and immutable files.
+    pub fn set_flags(&self, cluster: &Cluster) -> Result<(), String> {
+        self.ask(cluster, self.port, SET_FLAGS).map(drop)
     }
 
     /// The version that serves, and the numbers that it has.

@@ -7,6 +7,8 @@
 //! | `failures` | the table of failures |
 //! | `cluster` | the lab's command line |
 //! | `jobs` | the jobs and their clients |
+//! | `files` | slow copies into the jobs, changes to standby copies, and file flags |
+//! | `stream` | a foreground job with a slow reader |
 //! | `history` | the states that concurrent commands may have left |
 //! | `remedies` | follows the remedies that migd prints |
 //! | `copies` | rescue jobs, starts on stale copies, and superseded copies |
@@ -19,10 +21,13 @@ mod cluster;
 mod commands;
 mod copies;
 mod failures;
+mod files;
 mod history;
 mod jobs;
 mod remedies;
+mod stream;
 
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
@@ -34,6 +39,7 @@ use tests::wait::eventually;
 use cluster::{Cluster, NODES};
 use failures::{FAILURES, Failure, Scene};
 use jobs::Job;
+use stream::Stream;
 
 const OPERATORS: usize = 2;
 const COMMANDS_PER_ROUND: usize = 6;
@@ -72,7 +78,7 @@ fn play(replicas: usize, seed: u64, rounds: u64, selection: &str) {
         commands::run(&cluster, node, job).expect("the job starts");
     }
     cluster.back_up().expect("a backup");
-    let (mut rng, mut deck) = (Rng::with_seed(seed), Vec::new());
+    let (mut rng, mut deck, stream) = (Rng::with_seed(seed), Vec::new(), Stream::create(&fixture));
     for round in 1..=rounds {
         if deck.is_empty() {
             deck.extend(FAILURES.iter().filter(|it| it.name.contains(selection) && replicas <= it.replicas_max));
@@ -84,9 +90,14 @@ fn play(replicas: usize, seed: u64, rounds: u64, selection: &str) {
         let node = nodes.iter().copied().find(|node| rows.iter().any(|row| row["node"] == *node)).unwrap_or(nodes[0]);
         cluster.log(&format!("=== SEED={seed}, round {round}: {}, node {node}", failure.name));
         let mut scene = Scene { fixture: &mut fixture, cluster: &cluster, jobs: &jobs, node, follower: None };
-        play_round(&mut scene, failure, &mut rng);
-        (failure.recover)(&mut scene, &mut rng);
-        checks::after_round(&cluster, &jobs, &mut rng);
+        thread::scope(|scope| {
+            let (lasting, via) = (Arc::new(()), NODES[rng.usize(..NODES.len())]);
+            let (round, cluster, stream) = (Arc::downgrade(&lasting), &cluster, &stream);
+            scope.spawn(move || stream.read(cluster, via, &round));
+            play_round(&mut scene, failure, &mut rng);
+            (failure.recover)(&mut scene, &mut rng);
+        });
+        checks::after_round(&cluster, &jobs, failure.cuts_power, &mut rng);
         failures::return_store(&mut scene);
     }
 }
@@ -95,9 +106,9 @@ fn play_round(scene: &mut Scene, failure: &Failure, rng: &mut Rng) {
     let (cluster, jobs) = (scene.cluster, scene.jobs);
     thread::scope(|scope| {
         // The clients stop when this is dropped, also by a panic.
-        let round = std::sync::Arc::new(());
+        let round = Arc::new(());
         for job in jobs {
-            let round = std::sync::Arc::downgrade(&round);
+            let round = Arc::downgrade(&round);
             scope.spawn(move || {
                 while round.strong_count() > 0 {
                     // Only an acknowledged write is a promise.

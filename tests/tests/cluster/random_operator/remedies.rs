@@ -17,7 +17,8 @@ const FIELDS: [&str; 4] = ["hint", "remedy", "warning", "note"];
 /// A clause with one of these words depends on something that the operator would have to know or do first.
 const PREMISES: [&str; 6] = ["if ", "once ", "and then", "afterwards", "until then", "after updating"];
 /// The arguments with which a command names the loss of a job's data.
-const LOSSES: [&str; 2] = ["--empty-volumes", "volume rm --force"];
+const LOSSES: [&str; 3] = ["--empty-volumes", "volume rm --force", ANY_AGE];
+pub const ANY_AGE: &str = "--allow-stale any";
 
 /// One alternative of a remedy.
 #[derive(Debug, PartialEq, Eq)]
