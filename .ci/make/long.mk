@@ -102,9 +102,10 @@ MIGD_FORMER ?= $(TARGET_DIR)/releases/4a4840d/migd
 MIGD_SECOND ?= $(TARGET_DIR)/releases/b9b7d21/migd
 MIGD_THIRD ?= $(TARGET_DIR)/releases/3acf429/migd
 MIGD_FOURTH ?= $(TARGET_DIR)/releases/dcb752f/migd
-RELEASES := $(MIGD_FORMER) $(MIGD_SECOND) $(MIGD_THIRD) $(MIGD_FOURTH)
+MIGD_FIFTH ?= $(TARGET_DIR)/releases/8c5aba45/migd
+RELEASES := $(MIGD_FORMER) $(MIGD_SECOND) $(MIGD_THIRD) $(MIGD_FOURTH) $(MIGD_FIFTH)
 MISSING_RELEASES := $(patsubst $(BUILT_RELEASE),%,$(filter $(BUILT_RELEASE),$(filter-out $(wildcard $(RELEASES)),$(RELEASES))))
-WITH_RELEASES := $(foreach name,MIGD_FORMER MIGD_SECOND MIGD_THIRD MIGD_FOURTH,$(name)=$(abspath $($(name))))
+WITH_RELEASES := $(foreach name,MIGD_FORMER MIGD_SECOND MIGD_THIRD MIGD_FOURTH MIGD_FIFTH,$(name)=$(abspath $($(name))))
 
 $(BUILT_RELEASE):
 	$(COMPILER_MEMORY) .ci/earlier-release $* $(TARGET_DIR)/releases
@@ -175,6 +176,9 @@ monitoring-cost: build test-packages ## Measure how much measuring and `migd sta
 measure-allocation: test-packages ## Measure address allocation, from a leased block and with a new lease in etcd
 	$(CARGO) test --release --package cluster-addr --lib -- --nocapture every_address_of_a_block_is_allocated
 	$(CARGO) test --release --package cluster-addr --test cluster-addr -- --ignored --nocapture bench_
+
+bench-writes: build test-packages $(MIGD_FIFTH) ## Compare sequential writes and pgbench in a managed volume with release 0.5 (needs root; ROUNDS=N)
+	MIGD_BINARY=$(MIGD) $(WITH_RELEASES) $(LIVE) releases bench_writes --ignored=only
 
 bench-volumes: build ## Migrate a volume of 2 GB in 100,000 files, against rsync (needs root, five minutes; ROUNDS=N)
 	@.ci/packages rsync python3 e2fsprogs

@@ -24,6 +24,8 @@ pub mod agent;
 pub mod binding;
 pub mod controller;
 mod csi;
+#[cfg(test)]
+mod fixtures;
 pub mod hooks;
 mod job_root;
 mod mirror;

@@ -41,7 +41,7 @@ mod rendered {
     use k8s_openapi::api::rbac::v1::PolicyRule;
     use serde_json::Value;
 
-    const RELEASE_0_4: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/0.4.0/kubernetes");
+    const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures");
 
     fn helm(arguments: &[&str]) -> Output {
         Command::new("helm").args(arguments).arg(super::chart()).output().expect("Helm is installed (make helm)")
@@ -97,9 +97,15 @@ mod rendered {
     }
 
     #[test]
-    fn the_values_of_release_0_4_keep_their_effect() {
-        let objects = render(&["--values", &format!("{RELEASE_0_4}/values.yaml")]);
-        let installed = std::fs::read_to_string(format!("{RELEASE_0_4}/installed.yaml")).unwrap();
+    fn the_values_of_earlier_releases_keep_their_effect() {
+        for release in ["0.4.0", "0.5.0"] {
+            check_values(&format!("{FIXTURES}/{release}/kubernetes"));
+        }
+    }
+
+    fn check_values(directory: &str) {
+        let objects = render(&["--values", &format!("{directory}/values.yaml")]);
+        let installed = std::fs::read_to_string(format!("{directory}/installed.yaml")).unwrap();
         // The fields that the values set, and those that an upgrade can't change.
         let of_object =
             "handler overhead scheduling provisioner reclaimPolicy spec/attachRequired spec/selector spec/replicas";

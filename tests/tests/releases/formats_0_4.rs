@@ -17,23 +17,28 @@ const STORED: Stored = Stored("0.4.0");
 #[test]
 fn the_cluster_continues_with_all_its_jobs_and_data() {
     let (mut fixture, _clocks) = cluster(STORED);
-    for name in ["site", "tally", "group", "ledger"] {
-        wait_for_job(&fixture, name, |job| job["state"] == "running");
-    }
-    every_job_keeps_its_definition(&fixture);
-    check_common_cases(STORED, &mut fixture);
-    binds_keep_their_origins_and_their_writes(&fixture);
-    containers_keep_their_layers_and_share_their_volume(&fixture);
-    a_checkpoint_brings_its_volumes_back(&fixture);
-    an_exported_volume_is_imported(&fixture);
+    check_cluster(STORED, &mut fixture);
 }
 
-fn every_job_keeps_its_definition(fixture: &Fixture) {
-    for (name, command) in printed(STORED, "run-command").as_object().expect("commands by job") {
+/// The fixtures of later releases have these jobs too.
+pub fn check_cluster(stored: Stored, fixture: &mut Fixture) {
+    for name in ["site", "tally", "group", "ledger"] {
+        wait_for_job(fixture, name, |job| job["state"] == "running");
+    }
+    every_job_keeps_its_definition(stored, fixture);
+    check_common_cases(stored, fixture);
+    binds_keep_their_origins_and_their_writes(fixture);
+    containers_keep_their_layers_and_share_their_volume(fixture);
+    a_checkpoint_brings_its_volumes_back(stored, fixture);
+    an_exported_volume_is_imported(stored, fixture);
+}
+
+fn every_job_keeps_its_definition(stored: Stored, fixture: &Fixture) {
+    for (name, command) in printed(stored, "run-command").as_object().expect("commands by job") {
         assert_eq!(fixture.migd_output("A", &["inspect", "--run-command", name]), *command);
     }
     let jobs = query(fixture, "ps --all");
-    for old in items(&printed(STORED, "ps")) {
+    for old in items(&printed(stored, "ps")) {
         let name = old["name"].as_str().expect("a name");
         assert_extends(&named(&jobs, name), &select(old, &format!("{DEFINED} labels")));
     }
@@ -43,7 +48,7 @@ fn every_job_keeps_its_definition(fixture: &Fixture) {
         let request = request::Lifecycle::new(name.to_owned(), LifecycleRequest::Describe);
         lab::call(&fixture.lab.control("A"), &request).expect("a report").definition.expect("a definition")
     };
-    let policy = std::fs::read(STORED.path("kubernetes/policy.json")).expect("the fixture exists");
+    let policy = std::fs::read(stored.path("kubernetes/policy.json")).expect("the fixture exists");
     let policy: NetworkPolicy = serde_json::from_slice(&policy).expect("a policy");
     assert_eq!(definition("pod-88888888-0000-4000-8000-000000000000").network.policy, policy);
     assert_says(&serde_json::json!(definition("options").seccomp).to_string(), &["mkdir", "SCMP_ACT_ERRNO"]);
@@ -68,22 +73,26 @@ fn containers_keep_their_layers_and_share_their_volume(fixture: &Fixture) {
 }
 
 /// Each volume and layer has got an `x` since the checkpoint.
-fn a_checkpoint_brings_its_volumes_back(fixture: &Fixture) {
-    expect(fixture, "A", &["restore", &STORED.decompress(fixture, "archived.job")], 0);
+fn a_checkpoint_brings_its_volumes_back(stored: Stored, fixture: &Fixture) {
+    expect(fixture, "A", &["restore", &stored.decompress(fixture, "archived.job")], 0);
     assert_eq!(send(fixture, "10.99.0.1:8089", "b"), "2 iab ab ab");
     assert_eq!(send(fixture, "10.99.0.1:8090", "c"), "2 iac");
     assert_eq!(fixture.sh("A", "cat /srv/disk/archived.before-restore-*/notes"), "ax");
 }
 
-fn an_exported_volume_is_imported(fixture: &Fixture) {
-    expect(fixture, "A", &["volume", "import", "copy", &STORED.decompress(fixture, "export.tar"), "--size=16M"], 0);
+fn an_exported_volume_is_imported(stored: Stored, fixture: &Fixture) {
+    expect(fixture, "A", &["volume", "import", "copy", &stored.decompress(fixture, "export.tar"), "--size=16M"], 0);
     assert_eq!(migd(fixture, "run --rm -v copy:/mnt -- cat /mnt/seeded /mnt/notes", 0), "iab");
 }
 
-/// Node A is gone permanently, with the store, the current copies and the binds' origins.
 #[test]
 fn the_standby_node_takes_the_store_over_and_applies_its_pending_journal() {
-    let (mut fixture, _clocks) = stopped_cluster(STORED);
+    check_takeover(STORED);
+}
+
+/// Node A is gone permanently, with the store, the current copies and the binds' origins.
+pub fn check_takeover(stored: Stored) {
+    let (mut fixture, _clocks) = stopped_cluster(stored);
     assert_eq!(fixture.sh("B", "cat /srv/disk/ledger/changed /srv/disk/ledger/removed"), "old\nold\n");
     fixture.lab.restart_daemon("B").expect("the daemon starts");
     for command in [&["cluster", "takeover", "--forget", "A"][..], &["node", "forget", "E"]] {

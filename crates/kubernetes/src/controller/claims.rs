@@ -236,16 +236,17 @@ fn manifest(claim: &PersistentVolumeClaim, class: &StorageClass, name: String, s
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::stored;
     use super::*;
+    use crate::fixtures::stored;
 
     #[test]
-    fn a_claim_of_release_0_4_and_its_volume_are_recognized() {
-        let (claim, volume): (PersistentVolumeClaim, PersistentVolume) = (stored("claim"), stored("volume"));
-        assert_eq!(claim.annotations()[PROVISIONER_ANNOTATION], CSI_DRIVER);
-        assert_eq!(claim.finalizers(), [FINALIZER]);
-        assert_eq!(volume.finalizers(), [FINALIZER]);
-        let new = manifest(&claim, &StorageClass::default(), volume.name_any(), SIZE_MIN_BYTES);
-        assert_eq!(new.spec.unwrap().csi, volume.spec.unwrap().csi);
+    fn a_claim_of_an_earlier_release_and_its_volume_are_recognized() {
+        for (claim, volume) in stored::<PersistentVolumeClaim>("claim").zip(stored::<PersistentVolume>("volume")) {
+            assert_eq!(claim.annotations()[PROVISIONER_ANNOTATION], CSI_DRIVER);
+            assert_eq!(claim.finalizers(), [FINALIZER]);
+            assert_eq!(volume.finalizers(), [FINALIZER]);
+            let new = manifest(&claim, &StorageClass::default(), volume.name_any(), SIZE_MIN_BYTES);
+            assert_eq!(new.spec.unwrap().csi, volume.spec.unwrap().csi);
+        }
     }
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::Pod;
 use kube::{CustomResourceExt, Resource, ResourceExt};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::plan::Membership;
@@ -13,9 +12,9 @@ use super::pods;
 use super::resource::{Phase, PodMigration};
 use crate::binding::Role::{Holder, Observer};
 use crate::binding::{Binding, FINISHED_ANNOTATION, POD_LABEL};
+use crate::fixtures::stored;
 use crate::hooks::{self, Action, Moment};
 
-const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/0.4.0/kubernetes");
 const DEFINITION: &str = include_str!("../../../../packaging/helm/migd/crds/podmigrations.yaml");
 
 /// One moment of a migration.
@@ -30,10 +29,6 @@ struct Recorded {
 #[derive(Deserialize)]
 struct Job {
     labels: BTreeMap<String, String>,
-}
-
-pub fn stored<T: DeserializeOwned>(name: &str) -> T {
-    serde_json::from_slice(&std::fs::read(format!("{FIXTURES}/{name}.json")).unwrap()).unwrap()
 }
 
 /// Asserts that `new` has all of `old`, and that the API server would neither prune nor reject a field.
@@ -63,11 +58,11 @@ fn the_chart_has_the_reference_definition() {
 }
 
 #[test]
-fn a_migration_of_release_0_4_loses_no_field() {
+fn a_migration_of_an_earlier_release_loses_no_field() {
     let definition: Value = serde_saphyr::from_str(DEFINITION).unwrap();
     let version = definition["spec"]["versions"].as_array().unwrap().iter().find(|it| it["name"] == "v1alpha1");
     let schema = &version.unwrap()["schema"]["openAPIV3Schema"]["properties"];
-    for recorded in stored::<BTreeMap<String, Value>>("migrations").values() {
+    for recorded in stored::<BTreeMap<String, Value>>("migrations").flat_map(BTreeMap::into_values) {
         let old = &recorded["migration"];
         assert_eq!(old["apiVersion"], json!(PodMigration::api_version(&())));
         let new = json!(PodMigration::deserialize(old).unwrap());
@@ -78,8 +73,11 @@ fn a_migration_of_release_0_4_loses_no_field() {
 }
 
 #[test]
-fn the_pods_of_release_0_4_keep_their_roles_in_each_phase() {
-    let all: BTreeMap<String, Recorded> = stored("migrations");
+fn the_pods_of_earlier_releases_keep_their_roles_in_each_phase() {
+    stored("migrations").for_each(check_roles);
+}
+
+fn check_roles(all: BTreeMap<String, Recorded>) {
     for (moment, phase, roles) in [
         ("bare Gated", Phase::Preparing, vec![Some(Holder), None]),
         ("bare Migrating", Phase::Migrating, vec![Some(Holder), Some(Observer)]),
@@ -107,8 +105,11 @@ fn the_pods_of_release_0_4_keep_their_roles_in_each_phase() {
 }
 
 #[test]
-fn a_clone_of_release_0_4_keeps_its_hooks_and_its_original_placement() {
-    let all: BTreeMap<String, Recorded> = stored("migrations");
+fn a_clone_of_an_earlier_release_keeps_its_hooks_and_its_original_placement() {
+    stored("migrations").for_each(check_clone);
+}
+
+fn check_clone(all: BTreeMap<String, Recorded>) {
     let recorded = &all["bare Switching"];
     let clone = &recorded.pods[1];
     assert_eq!(clone.annotations()[FINISHED_ANNOTATION], r#"{"init":0}"#);

@@ -22,6 +22,7 @@ pub const FIRST: Release = Release { version: "0.1.0", variable: "MIGD_FORMER", 
 pub const SECOND: Release = Release { version: "0.2.0", variable: "MIGD_SECOND", has_certificates: true };
 pub const THIRD: Release = Release { version: "0.3.0", variable: "MIGD_THIRD", has_certificates: true };
 pub const FOURTH: Release = Release { version: "0.4.0", variable: "MIGD_FOURTH", has_certificates: true };
+pub const FIFTH: Release = Release { version: "0.5.0", variable: "MIGD_FIFTH", has_certificates: true };
 
 impl Release {
     pub fn binary(self) -> PathBuf {

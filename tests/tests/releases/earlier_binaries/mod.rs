@@ -7,6 +7,7 @@ mod mixed;
 mod queued_data;
 mod standby;
 mod states;
+mod write_speed;
 
 use std::net::SocketAddr;
 
@@ -14,7 +15,7 @@ use lab::Disks;
 use tests::counter::Counter;
 use tests::fixture::{REDIS, REDIS_PORT, binary};
 
-use mixed::{FIRST, FOURTH, Mixed, Release, SECOND, THIRD};
+use mixed::{FIFTH, FIRST, FOURTH, Mixed, Release, SECOND, THIRD};
 
 const NODES: [&str; 3] = ["A", "B", "C"];
 
@@ -86,6 +87,24 @@ fn a_cluster_of_the_third_release_is_upgraded_node_by_node() {
 #[ignore = "slow: needs earlier releases"]
 fn a_cluster_of_the_fourth_release_is_upgraded_node_by_node() {
     upgrade_node_by_node(FOURTH, NODES);
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
+fn a_cluster_of_the_fifth_release_is_upgraded_node_by_node() {
+    upgrade_node_by_node(FIFTH, NODES);
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
+fn a_shim_of_the_fifth_release_is_renewed_in_place() {
+    renew_shim_in_place(FIFTH);
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
+fn images_and_volumes_are_exchanged_with_the_fifth_release() {
+    exchange_images_and_volumes(FIFTH);
 }
 
 #[test]

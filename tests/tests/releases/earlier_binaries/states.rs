@@ -5,7 +5,7 @@ use tests::cli::{expect, migd, words};
 use tests::counter::Counter;
 use tests::wait::wait_until;
 
-use super::mixed::{FOURTH, Mixed, Release, THIRD};
+use super::mixed::{FIFTH, FOURTH, Mixed, Release, THIRD};
 
 const JOBS: [&str; 7] = ["running", "stopped", "exited", "moved", "started-on", "restarting", "checkpointed"];
 /// Fails at once while its volume has the file `fail`.
@@ -21,6 +21,12 @@ fn every_job_of_the_third_release_starts_moves_and_has_its_data_afterwards() {
 #[ignore = "slow: needs earlier releases"]
 fn every_job_of_the_fourth_release_starts_moves_and_has_its_data_afterwards() {
     upgrade_with_jobs(FOURTH);
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
+fn every_job_of_the_fifth_release_starts_moves_and_has_its_data_afterwards() {
+    upgrade_with_jobs(FIFTH);
 }
 
 fn upgrade_with_jobs(release: Release) {
