@@ -24,6 +24,43 @@ pub struct Backup {
     pub authority: Option<String>,
     /// The store's records.
     pub records: Vec<BackupRecord>,
+    /// The CRC-32 of the other fields. Releases before 0.6 wrote none.
+    #[serde(default)]
+    pub checksum: Option<u32>,
+}
+
+impl Backup {
+    /// Sets the checksum to that of the current content.
+    #[must_use]
+    pub fn sealed(self) -> Backup {
+        Backup { checksum: Some(self.crc()), ..self }
+    }
+
+    /// Whether its content has changed since it was sealed.
+    pub fn is_damaged(&self) -> bool {
+        self.checksum.is_some_and(|checksum| checksum != self.crc())
+    }
+
+    /// Covers the values instead of the file's bytes, so that a reformatted file stays valid.
+    fn crc(&self) -> u32 {
+        let Backup { format, release, cluster, made_ms, is_outdated, authority, records, checksum: _ } = self;
+        let mut crc = crc32fast::Hasher::new();
+        let mut add = |field: &[u8]| {
+            crc.update(&(field.len() as u64).to_le_bytes());
+            crc.update(field);
+        };
+        add(&format.to_le_bytes());
+        add(release.as_bytes());
+        add(cluster.as_bytes());
+        add(&made_ms.to_le_bytes());
+        add(&[u8::from(*is_outdated)]);
+        add(authority.as_deref().unwrap_or_default().as_bytes());
+        for BackupRecord { key, value } in records {
+            add(key.as_bytes());
+            add(value);
+        }
+        crc.finalize()
+    }
 }
 
 /// A record of the cluster store.

@@ -58,7 +58,7 @@ pub async fn create(store: &Store, peers: &Peers) -> Result<Backup, ApiError> {
     };
     let cluster: ClusterRecord =
         decode(CLUSTER_KEY, &cluster.value).map_err(|error| store.report_error(error.into()))?;
-    Ok(Backup {
+    let backup = Backup {
         format: BACKUP_FORMAT,
         release: env!("CARGO_PKG_VERSION").into(),
         cluster: cluster.id,
@@ -66,18 +66,23 @@ pub async fn create(store: &Store, peers: &Peers) -> Result<Backup, ApiError> {
         is_outdated,
         authority: fs::read_to_string(peers.trust.dir().join(ca::FILE)).ok(),
         records,
-    })
+        checksum: None,
+    };
+    Ok(backup.sealed())
 }
 
 /// Restores a backup into the state directory of a node whose daemon is stopped. The daemon serves the store once it is
 /// started with `--create` or as a service.
 ///
 /// # Errors
-/// If the daemon is running, the node belongs to another cluster, or a file can't be written. The previous store is
+/// If the backup is damaged, the daemon is running, the node belongs to another cluster, or a file can't be written. The previous store is
 /// then left in place.
 pub async fn restore(state: &Path, backup: &Backup) -> anyhow::Result<()> {
     if backup.format > BACKUP_FORMAT {
         bail!("this backup was made by migd {}, and this release can't read it: upgrade migd", backup.release);
+    }
+    if backup.is_damaged() {
+        bail!("this backup is damaged: its content doesn't match its checksum; restore another one");
     }
     let paths = StatePaths::new(state);
     state_dir::create(paths.root())?;

@@ -59,7 +59,9 @@ impl Kept {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.and_then(|text| Ok(serde_json::from_slice(&text)?)),
         };
-        read.map(Some).with_context(|| format!("can't read {}", path.display()))
+        let kept: Kept = read.with_context(|| format!("can't read {}", path.display()))?;
+        ensure!(!kept.backup.is_damaged(), "{} is damaged: its content doesn't match its checksum", path.display());
+        Ok(Some(kept))
     }
 }
 
@@ -177,6 +179,7 @@ impl Keeper {
         let (paths, (_, server)) = (&self.node.paths, &kept.server);
         let path = Kept::path(paths);
         ensure!(kept.backup.format <= BACKUP_FORMAT, "node {server} runs a later release, with another format");
+        ensure!(!kept.backup.is_damaged(), "it was damaged on the way from node {server}");
         ensure!(Some(&kept.backup.cluster) == self.node.store.cluster_id().as_ref(), "it is of another cluster");
         ensure!(
             self.held.is_none_or(|(held, _)| held <= kept.version) || !path.exists(),
@@ -187,6 +190,7 @@ impl Keeper {
             let former = Kept::read(paths).ok().flatten().map(|former| former.backup);
             kept.backup.authority = former.filter(|it| it.cluster == kept.backup.cluster).and_then(|it| it.authority);
         }
+        kept.backup = kept.backup.sealed();
         let text = host::json::to_vec(&kept)?;
         // The reserve of a full disk is for the jobs' state.
         let is_full = |disk: DiskUsage| disk.is_full() || disk.lacks(text.len() as u64);

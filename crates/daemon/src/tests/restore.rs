@@ -82,6 +82,23 @@ async fn a_backup_of_another_cluster_is_refused() {
 }
 
 #[tokio::test]
+async fn a_backup_with_a_flipped_bit_is_refused_and_one_without_a_checksum_is_restored() {
+    let cluster = TestCluster::new();
+    let (intact, state) = (cluster.secured().await.backup().await, cluster.dir.path().join("new"));
+    let text = serde_json::to_vec(&intact).unwrap();
+    for at in (0..text.len()).step_by(7) {
+        let mut flipped = text.clone();
+        flipped[at] ^= 1 << (at % 8);
+        let read = serde_json::from_slice::<Backup>(&flipped).ok();
+        if let Some(read) = read.filter(|it| Backup { checksum: intact.checksum, ..it.clone() } != intact) {
+            assert!(restore(&state, &read).await.is_err(), "byte {at}");
+        }
+    }
+    assert!(!state.exists());
+    restore(&state, &Backup { checksum: None, ..intact }).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_backup_revives_no_job_that_has_moved_or_was_removed() {
     let cluster = TestCluster::new();
     let a = cluster.secured().await;

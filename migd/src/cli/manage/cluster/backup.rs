@@ -1,7 +1,7 @@
 //! `migd cluster backup` and `migd cluster restore`.
 
-use std::fs;
-use std::io::{self, Write};
+use std::fs::File;
+use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -12,6 +12,9 @@ use crate::cli::Target;
 use crate::cli::shared::output;
 use api::{Backup, request};
 use daemon::configuration::{self, Configuration};
+
+/// No backup is larger, because its records fit into one response of a daemon.
+const BACKUP_MAX_BYTES: u64 = 256 << 20;
 
 /// Arguments of `migd cluster backup`.
 #[derive(Debug, clap::Args)]
@@ -63,10 +66,12 @@ pub async fn backup(target: &Target, args: BackupArgs) -> anyhow::Result<ExitCod
 /// `migd cluster restore`.
 pub async fn restore(args: RestoreArgs) -> anyhow::Result<ExitCode> {
     let from = args.file.display().to_string();
-    let text =
-        if args.file == Path::new("-") { io::read_to_string(io::stdin()) } else { fs::read_to_string(&args.file) };
-    let backup: Backup = serde_json::from_str(&text.with_context(|| format!("can't read {from}"))?)
-        .with_context(|| format!("{from} is not a backup written by `migd cluster backup`"))?;
+    let input: Box<dyn Read> = match args.file == Path::new("-") {
+        true => Box::new(io::stdin()),
+        false => Box::new(File::open(&args.file).with_context(|| format!("can't read {from}"))?),
+    };
+    let backup: Backup = serde_json::from_reader(BufReader::new(input.take(BACKUP_MAX_BYTES)))
+        .with_context(|| format!("{from} is damaged, or is not a backup written by `migd cluster backup`"))?;
     let is_service = args.state.is_none() && service::is_systemd_managed(&args.config);
     let state = match args.state {
         Some(state) => state,
