@@ -135,3 +135,25 @@ fn only_a_shutdown_drains_a_node_or_stops_its_jobs() {
     assert_eq!(std::fs::read_to_string(farewell).expect("the job has written it"), "saved\n");
     assert_eq!(client.read(&mut [0]).expect("the connection is closed in order"), 0);
 }
+
+#[test]
+fn a_purge_of_the_package_keeps_the_volumes() {
+    let script = r#"
+        for path in /var/lib /run /etc/systemd; do [ ! -d $path ] || mount -t tmpfs tmpfs $path; done
+        purge() { running_jobs() { :; }; set -- purge; . "$0"; }
+        mkdir -p /var/lib/migd/volumes /var/lib/migd/identity
+        touch /var/lib/migd/volumes/a.img /var/lib/migd/volumes/a.json
+        (purge)
+        find /var/lib | sort | xargs
+        rm /var/lib/migd/volumes/a.img
+        (purge)
+        find /var/lib"#;
+    let postrm = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/postrm");
+    let output = std::process::Command::new("unshare").args(["--mount", "sh", "-ec", script, postrm]).output();
+    let said = text(&output.expect("unshare starts").stdout);
+    let kept = "/var/lib /var/lib/migd /var/lib/migd/volumes /var/lib/migd/volumes/a.img /var/lib/migd/volumes/a.json";
+    assert!(
+        said.contains("kept in /var/lib/migd/volumes") && said.ends_with(&format!("\n{kept}\n/var/lib\n")),
+        "{said}"
+    );
+}
