@@ -40,9 +40,10 @@ impl Receipt {
         if has_run_since || is_later || entry.is_some_and(|entry| entry.custody == Custody::Removed) {
             return None;
         }
-        if self.is_removed {
-            let may_run = claimed == Some(epoch) && !self.fails_over && intent != Intent::Remove;
-            return (!may_run).then_some(Correction::Bury);
+        // A removed job that may still run needs its addresses, so it is only stopped.
+        let may_run = claimed == Some(epoch) && !self.fails_over && intent != Intent::Remove;
+        if self.is_removed && !may_run {
+            return Some(Correction::Bury);
         }
         // The starts of an earlier epoch prove nothing, because a restore from a checkpoint resets their count.
         match entry {
@@ -61,6 +62,17 @@ impl Receipt {
 mod tests {
     use super::*;
     use crate::stored::Claim;
+
+    #[test]
+    fn a_removed_job_that_may_still_run_is_stopped_once() {
+        let version = |intent| Version { epoch: 2, starts: 1, intent, ..Version::default() };
+        let receipt = Receipt { version: version(Intent::Run), is_removed: true, fails_over: false };
+        for (intent, expected) in [(Intent::Run, Some(Correction::Stop(1))), (Intent::Stop, None)] {
+            let entry = Some(Entry { is_own: true, version: version(intent), custody: Custody::Held });
+            let stored = Stored { entry, claim: Some(Claim::Own(2)), ..Stored::default() };
+            assert_eq!(receipt.correct(&stored, false), expected, "{intent:?}");
+        }
+    }
 
     #[test]
     fn a_stop_overrides_an_earlier_epoch_with_more_starts() {

@@ -176,6 +176,34 @@ fn a_stop_outlasts_a_restored_store_that_lists_the_job_on_its_former_node() {
 }
 
 #[test]
+fn a_removed_job_stays_down_after_a_restore_and_a_removal_needs_its_receipt() {
+    let mut fixture = Setup::default().nodes(3).short_timing().up();
+    migd_on(&fixture, "B", "run -d --name db -w / --restart=always sleep infinity", 0);
+    migd_on(&fixture, "B", "node label B role=db", 0);
+    migd_on(&fixture, "B", "update --require role=db db", 0);
+    let backup = fixture.path("backup");
+    migd_on(&fixture, "A", &format!("cluster backup {backup}"), 0);
+    fixture.lab.cut_power("B").unwrap();
+    await_words(&fixture, "A", "node forget B", "db");
+
+    let receipts = fixture.lab.names().state("C").join("receipts");
+    std::fs::write(&receipts, "").unwrap();
+    assert_says(&migd_on(&fixture, "C", "rm db", 1), &["job db is stopped", "node C can't write"]);
+    std::fs::remove_file(&receipts).unwrap();
+    migd_on(&fixture, "C", "rm db", 0);
+
+    fixture.lab.kill_daemon("A").unwrap();
+    restore_store(&fixture, &backup);
+    fixture.lab.restart_daemon("A").unwrap();
+    tests::cli::retry(&fixture, "A", "node forget B");
+    eventually(|| {
+        let listing = call(&fixture.lab.control("A"), &request::Jobs::new(true)).map_err(|error| error.to_string())?;
+        let is_stopped = matches!(&listing.jobs[..], [job] if job.service.stopped);
+        is_stopped.then_some(()).ok_or_else(|| format!("{listing:?}\n{}", fixture.state_logs()))
+    });
+}
+
+#[test]
 fn a_lost_job_leaves_its_volume_to_the_job_that_has_rescued_it() {
     let mut fixture = Setup::default().nodes(3).short_timing().up();
     migd_on(&fixture, "A", "node label B role=db", 0);

@@ -218,7 +218,17 @@ pub async fn handle_here(
 pub(crate) async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiError> {
     let found = locate::find(node, selector).await?;
     // Such a job's volumes stay: a checkpoint file can still be restored, and a stale copy may be the last.
-    if let Some(records) = locate::without_node(&node.store, &found).await {
+    if let Some(mut records) = locate::without_node(&node.store, &found).await {
+        if records.lost().is_some() {
+            // The command can be repeated if this receipt can't be saved, which is not so after the removal.
+            receipts::stop_lost(node, &records).await?;
+            records = Records::read(&node.store, &records.id).await?;
+            if records.lost().is_none() {
+                let message =
+                    format!("job {} has just returned with node {}, and stays stopped", found.label(), found.node);
+                return Err(ApiError::new(ErrorKind::Conflict, message).hint("repeat the command"));
+            }
+        }
         return tombstones::bury(node, &records).await;
     }
     if found.node == node.name {

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use api::{ApiError, unix_ms};
+use api::{ApiError, ErrorKind, unix_ms};
 use cluster_addr::JobId;
 use cluster_addr::records::{decode, encode, lost_key, restart_key};
 use cluster_addr::store::Transaction;
 use daemon_node::node::Node;
 use daemon_node::store::manifests::{self, Manifest, Records, Status, manifest_key};
-use host::durable;
+use host::{durable, reserve};
 use lifecycle::{Correction, Intent, Receipt};
 
 use crate::{held_addresses, sweep_request};
@@ -20,21 +20,33 @@ use crate::{held_addresses, sweep_request};
 /// Keeps a job from being restarted, if it is lost.
 ///
 /// # Errors
-/// If the store is unreachable, or the records have changed.
+/// If the store is unreachable, or the records have changed. If the receipt can't be saved; the job is then stopped
+/// until the store is restored.
 pub(crate) async fn stop_lost(node: &Node, records: &Records) -> Result<(), ApiError> {
     records.stop_lost(&node.store).await?;
     if let Some(mut manifest) = records.lost().and(records.marked(Status::Idle)) {
         manifest.version.raise(Intent::Stop);
-        keep(node, manifest).await;
+        keep(node, &manifest).await.map_err(|error| {
+            let (job, own) = (&manifest.job.name, &node.name);
+            let message = format!(
+                "job {job} is stopped, but a restore of the store could start it again, because node {own} can't write \
+                 to {}: {error}",
+                directory(node).display()
+            );
+            ApiError::new(ErrorKind::Unavailable, message).hint("repeat the command on another node")
+        })?;
     }
     Ok(())
 }
 
-/// Keeps the tombstone that has just replaced these records.
+/// Keeps the tombstone that has just replaced these records. A failure is only logged, because the job is gone. An older
+/// backup then lists it again, but a removed job doesn't run: its own node lacks it, or the receipt of its stop applies.
 pub(crate) async fn keep_removal(node: &Node, records: &Records) {
     if let Some(mut manifest) = records.marked(Status::Removed) {
         manifest.job.command.clear();
-        keep(node, manifest).await;
+        if let Err(error) = keep(node, &manifest).await {
+            tracing::warn!(%error, "can't save a receipt; an older backup of the store would list the job");
+        }
     }
 }
 
@@ -108,18 +120,15 @@ async fn apply(node: &Node, kept: Manifest) -> Result<(), ApiError> {
     written.inspect(|()| tracing::info!(job = %id, ?correction, "repeated a command that the restored store lacked"))
 }
 
-/// A failure is only logged, because both commands must work on a full disk.
-async fn keep(node: &Node, manifest: Manifest) {
+async fn keep(node: &Node, manifest: &Manifest) -> io::Result<()> {
     let directory = directory(node);
-    let file = directory.join(manifest.job.id.as_str());
+    let (file, content) = (directory.join(manifest.job.id.as_str()), encode(manifest));
     let write = move || -> io::Result<()> {
-        fs::create_dir_all(&directory)?;
+        reserve::retry(&directory, 0, &|| fs::create_dir_all(&directory))?;
         durable::sync_entry(&directory)?;
-        durable::replace(&file, &encode(&manifest))
+        durable::replace(&file, &content)
     };
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
-        tracing::warn!(%error, "can't save a receipt; an older backup of the store could restart the job");
-    }
+    tokio::task::spawn_blocking(write).await?
 }
 
 fn directory(node: &Node) -> PathBuf {

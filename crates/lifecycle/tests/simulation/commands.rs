@@ -115,15 +115,15 @@ impl World {
         let turn = self.note_command(job, verb);
         let written = match verb {
             Verb::Start => return self.replace(place),
-            Verb::Remove => self.bury(place),
-            Verb::Stop => {
+            Verb::Stop | Verb::Remove => {
                 let mut records = self.store.jobs[job].marked(Status::Idle, self.now_ms);
                 records.manifest.iter_mut().for_each(|manifest| manifest.version.raise(Intent::Stop));
                 self.rewrite(place, records).map(|()| self.keep_receipt(place))
             }
             _ => return,
         };
-        if written.is_ok() {
+        let has_receipt = written.is_ok() && !self.nodes[place.1].is_disk_full;
+        if has_receipt && (verb == Verb::Stop || self.bury(place).is_ok()) {
             self.note_success(place, verb, turn);
         }
     }
