@@ -5,6 +5,7 @@ mod doctor;
 mod drain;
 mod failover;
 mod lab;
+mod many_leases;
 mod many_nodes;
 mod membership;
 mod outages;

@@ -10,6 +10,8 @@ use daemon_storage::context::StorageContext;
 use lifecycle::lease::Witness;
 use parking_lot::Mutex;
 
+use crate::renewals::Renewals;
+
 pub struct JobContext {
     pub node: Arc<Node>,
     pub network: Arc<NetworkContext>,
@@ -18,6 +20,8 @@ pub struct JobContext {
     pub storage: Arc<StorageContext>,
     /// This node's promises about the jobs of other nodes.
     pub witness: Mutex<Witness<String>>,
+    /// The requests for other nodes' promises about the jobs of this one.
+    pub renewals: Renewals,
 }
 
 extends_node!(JobContext);

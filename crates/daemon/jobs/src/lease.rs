@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use api::{ApiError, Exit, Lease, LeaseRequest};
 use daemon_node::ids;
-use daemon_node::node::Node;
 use daemon_node::node::handle::Status;
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::peer::{Feature, request};
@@ -21,20 +20,15 @@ use nix::libc::CLOCK_BOOTTIME;
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use sys::process::clock_ns;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
+
+use crate::context::JobContext;
+use crate::renewals::{RESPONSE_TIMEOUT, now_ms};
 
 /// Interval between checks whether the job needs another appointment.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a witness may take to respond.
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How many nodes are asked before the job goes without a witness.
 const CANDIDATES_MAX: usize = 3;
-
-/// The time on the clock of leases, which a node's daemon shares with its shims.
-pub fn now_ms() -> u64 {
-    clock_ns(CLOCK_BOOTTIME).unsigned_abs() / 1_000_000
-}
 
 /// A witness. With its address, a daemon can renew the lease before it has joined its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,13 +39,13 @@ struct Peer {
 
 /// The lease of one run.
 pub(crate) struct Keeper {
-    node: Arc<Node>,
+    node: Arc<JobContext>,
     job: Arc<LocalJob>,
     holder: Mutex<Holder<Peer>>,
 }
 
 impl Keeper {
-    pub(crate) fn new(node: &Arc<Node>, job: &Arc<LocalJob>) -> Keeper {
+    pub(crate) fn new(node: &Arc<JobContext>, job: &Arc<LocalJob>) -> Keeper {
         Keeper { node: Arc::clone(node), job: Arc::clone(job), holder: Mutex::default() }
     }
 
@@ -90,7 +84,7 @@ impl Keeper {
             && node.jobs.get(job.id()).is_some_and(|latest| Arc::ptr_eq(&latest, job))
             && !job.handle.status().is_released
         {
-            tokio::join!(self.renew(), sleep(TIMING.renew_interval()));
+            self.renew().await;
         }
     }
 
@@ -103,27 +97,23 @@ impl Keeper {
     async fn keep_renewing(&self) -> ! {
         let mut is_armed = false;
         loop {
-            let next = Instant::now() + TIMING.renew_interval();
             self.renew().await;
             let has_terms = self.has_terms();
             if has_terms || is_armed {
                 is_armed = self.arm().await.is_err() || has_terms;
             }
-            sleep_until(next).await;
         }
     }
 
+    /// Waits for the node's next round of renewals.
     async fn renew(&self) {
-        let (asked_ms, promises, mut asked) = (now_ms(), self.holder().promises().to_vec(), JoinSet::new());
-        for Promise { witness, term, .. } in promises {
-            let node = Arc::clone(&self.node);
-            asked.spawn(async move {
-                let response = node.peers.request(witness.address, request::Renew { from: node.name.clone(), term });
-                matches!(timeout(RESPONSE_TIMEOUT, response).await, Ok(Ok(true))).then_some(term)
-            });
+        let (node, promises) = (&self.node, self.holder().promises().to_vec());
+        if promises.is_empty() {
+            sleep(TIMING.renew_interval()).await;
         }
-        while let Some(response) = asked.join_next().await {
-            if let Ok(Some(term)) = response {
+        let ask = |it: &Promise<Peer>| (it.term, node.renewals.ask(&node.node, it.witness.address, it.term));
+        for (term, response) in Vec::from_iter(promises.iter().map(ask)) {
+            if let Ok(asked_ms) = response.await {
                 self.holder().handle_renewal(term, asked_ms);
             }
         }

@@ -24,7 +24,7 @@
 //! | [`port_forward`] | connections to a job's loopback |
 //! | [`standby`] | keeps second copies of the jobs' volumes |
 //! | [`failover`] | replaces jobs whose node was lost |
-//! | [`lease`], [`witness`], [`failover_options`] | automatic failover: its two sides, and the options that it needs |
+//! | `lease`, [`renewals`], [`witness`], [`failover_options`] | automatic failover: its two sides, and the options that it needs |
 //! | `lost_owner` | lets the node of a lost job take it back |
 //! | [`handover`] | replaces jobs that this node can't start |
 //! | [`readiness`], `prerequisites` | whether a failover would succeed; the files that it needs on a node |
@@ -64,7 +64,7 @@ mod follow;
 pub mod handover;
 mod held_addresses;
 pub mod launch;
-pub mod lease;
+mod lease;
 mod live_settings;
 pub mod log_times;
 mod lost_owner;
@@ -77,6 +77,7 @@ pub mod reassigned_addresses;
 mod receipts;
 mod refresh;
 pub mod relocate;
+pub mod renewals;
 pub mod resolve;
 mod retention;
 mod revert;

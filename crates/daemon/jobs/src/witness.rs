@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::context::JobContext;
 use crate::failover;
-use crate::lease::now_ms;
+use crate::renewals::now_ms;
 
 /// Interval between checks for expired terms.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,8 +31,8 @@ pub fn enlist(node: &JobContext, from: String) -> Term {
 }
 
 /// Returns whether the term goes on.
-pub fn renew(node: &JobContext, from: String, term: Term) -> bool {
-    with(node, |witness, now_ms| witness.handle_renewal(&from, term, now_ms))
+pub fn renew(node: &JobContext, from: &String, term: Term) -> bool {
+    with(node, |witness, now_ms| witness.handle_renewal(from, term, now_ms))
 }
 
 #[boxed]

@@ -56,9 +56,10 @@ impl Daemon {
             load: load.clone(),
             placement: placement.clone(),
             storage: storage.clone(),
-            witness: lifecycle::lease::Witness::new(daemon_node::ids::number(), daemon_jobs::lease::now_ms())
+            witness: lifecycle::lease::Witness::new(daemon_node::ids::number(), daemon_jobs::renewals::now_ms())
                 .granting(TIMING.lease)
                 .into(),
+            renewals: Default::default(),
         });
         let migrations = Arc::new(MigrationContext::new(lifecycle.clone(), monitor.clone(), limits));
         let balancer = Arc::new(BalancerContext {

@@ -281,7 +281,9 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         PeerRequest::Channel { from, .. } | PeerRequest::Standby { from, .. } => from,
         PeerRequest::Bind(BindRequest::KeepBinds { from, .. } | BindRequest::WriteBack { from, .. }) => from,
         PeerRequest::Job(JobRequest::Receive(offer)) => &offer.job.owner.node,
-        PeerRequest::Job(JobRequest::Enlist { from } | JobRequest::Renew { from, .. }) => from,
+        PeerRequest::Job(
+            JobRequest::Enlist { from } | JobRequest::Renew { from, .. } | JobRequest::RenewAll { from, .. },
+        ) => from,
         PeerRequest::Monitor(MonitorRequest::KeepRecord(record)) => &record.source,
         PeerRequest::Path(request) => request.sender(),
         _ => return Ok(()),
@@ -374,7 +376,11 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::Enlist>(Ok(daemon_jobs::witness::enlist(&node.lifecycle, from))).await
         }
         PeerRequest::Job(JobRequest::Renew { from, term }) => {
-            stream.reply::<request::Renew>(Ok(daemon_jobs::witness::renew(&node.lifecycle, from, term))).await
+            stream.reply::<request::Renew>(Ok(daemon_jobs::witness::renew(&node.lifecycle, &from, term))).await
+        }
+        PeerRequest::Job(JobRequest::RenewAll { from, terms }) => {
+            let grants = terms.into_iter().map(|term| daemon_jobs::witness::renew(&node.lifecycle, &from, term));
+            stream.reply::<request::RenewAll>(Ok(grants.collect())).await
         }
         PeerRequest::Job(JobRequest::Relocate { id, to }) => {
             stream.reply::<request::Relocate>(relocate::between(node, &id, &node.name, &to).await).await

@@ -14,6 +14,7 @@ use rustls::pki_types::ServerName;
 use serde::de::DeserializeOwned;
 use sys::socket;
 use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{self, JoinHandle};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -34,8 +35,10 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a request that starts a job.
 pub const LAUNCH_TIMEOUT: Duration = Duration::from_secs(40);
-/// Most idle connections that are kept for each peer.
-const IDLE_MAX: usize = 4;
+/// Most idle connections that are kept for each peer. The most recent is used first, so those of a burst soon expire.
+const IDLE_MAX: usize = 64;
+/// Most connections to one peer that are being set up. A peer refuses more than 32 from one address.
+const HANDSHAKES_MAX: usize = 16;
 
 /// Why a request to another daemon failed.
 #[derive(Debug, thiserror::Error)]
@@ -100,6 +103,8 @@ pub struct Peers {
     names: Mutex<HashMap<SocketAddr, String>>,
     /// The pooled connections with the time of their last use, the most recent last.
     idle: Mutex<HashMap<SocketAddr, Vec<(PeerConnection, Instant)>>>,
+    /// The turns to set up a connection to each peer.
+    handshakes: Mutex<HashMap<SocketAddr, Arc<Semaphore>>>,
     /// The connections that were opened for a later [`Peers::connect`], the oldest first.
     spare: Mutex<Vec<(SocketAddr, JoinHandle<Option<PeerConnection>>)>>,
 }
@@ -124,6 +129,7 @@ impl Peers {
             trust,
             names: Mutex::default(),
             idle: Mutex::default(),
+            handshakes: Mutex::default(),
             spare: Mutex::default(),
         }
     }
@@ -177,6 +183,35 @@ impl Peers {
     /// As [`Peers::connect`].
     #[boxed]
     pub async fn greet(&self, peer: SocketAddr, jobs: Vec<ForeignJob>) -> Result<PeerConnection, PeerError> {
+        self.shake_hands(self.await_turn(peer).await?, peer, jobs).await
+    }
+
+    /// Takes a connection from the pool, or opens one. In a burst of requests, most get one that another has returned.
+    async fn pooled(&self, peer: SocketAddr) -> Result<PeerConnection, PeerError> {
+        if let Some(connection) = self.take_idle(peer) {
+            return Ok(connection);
+        }
+        let turn = self.await_turn(peer).await?;
+        match self.take_idle(peer) {
+            Some(connection) => Ok(connection),
+            None => self.shake_hands(turn, peer, Vec::new()).await,
+        }
+    }
+
+    async fn await_turn(&self, peer: SocketAddr) -> Result<OwnedSemaphorePermit, PeerError> {
+        let new = || Arc::new(Semaphore::new(HANDSHAKES_MAX));
+        let turns = Arc::clone(self.handshakes.lock().entry(peer).or_insert_with(new));
+        let turn = timeout(GREETING_TIMEOUT, turns.acquire_owned()).await;
+        turn.ok().and_then(Result::ok).ok_or_else(|| no_greeting(peer))
+    }
+
+    #[boxed]
+    async fn shake_hands(
+        &self,
+        _turn: OwnedSemaphorePermit,
+        peer: SocketAddr,
+        jobs: Vec<ForeignJob>,
+    ) -> Result<PeerConnection, PeerError> {
         let unreachable = |reason: String| PeerError::Unreachable { peer, reason };
         let greet = async {
             let mut stream = self.open(peer).await?;
@@ -197,7 +232,7 @@ impl Peers {
                 return Err(PeerError::NotListening { peer, reason: error.to_string() });
             }
             Ok(Err(error)) => return Err(unreachable(describe_error(&error))),
-            Err(_) => return Err(unreachable(format!("no response within {} s", GREETING_TIMEOUT.as_secs()))),
+            Err(_) => return Err(no_greeting(peer)),
         };
         let welcome: Welcome = Result::from(reply)?;
         if let (Some(own), Some(theirs)) = (self.cluster.get(), &welcome.cluster)
@@ -238,10 +273,13 @@ impl Peers {
     /// # Errors
     /// As [`Peers::connect`].
     pub(crate) async fn connect_to_store(&self, peer: SocketAddr) -> Result<PeerConnection, PeerError> {
-        let connection = self.connect(peer).await?;
+        self.check_joined(self.connect(peer).await?)
+    }
+
+    fn check_joined(&self, connection: PeerConnection) -> Result<PeerConnection, PeerError> {
         if self.cluster.get().is_some() && connection.welcome.cluster.is_none() {
             let reason = format!("node {} has not joined its cluster yet", connection.welcome.node);
-            return Err(PeerError::Unreachable { peer, reason });
+            return Err(PeerError::Unreachable { peer: connection.peer, reason });
         }
         Ok(connection)
     }
@@ -252,10 +290,7 @@ impl Peers {
     /// As [`Peers::connect`].
     #[boxed]
     pub async fn features(&self, peer: SocketAddr) -> Result<Features, PeerError> {
-        let connection = match self.take_idle(peer) {
-            Some(connection) => connection,
-            None => self.connect(peer).await?,
-        };
+        let connection = self.pooled(peer).await?;
         let features = connection.welcome.features;
         self.put_idle(connection);
         Ok(features)
@@ -308,10 +343,7 @@ impl Peers {
         let request: PeerRequest = request.into();
         // Only reports use the pool. If the peer has just failed, a new connection shows that nothing was sent.
         let is_pooled = request.is_job_report();
-        let mut connection = match is_pooled.then(|| self.take_idle(peer)).flatten() {
-            Some(connection) => connection,
-            None => self.connect(peer).await?,
-        };
+        let mut connection = if is_pooled { self.pooled(peer).await? } else { self.connect(peer).await? };
         let body = connection.exchange_while_alive(&request).await;
         let reply = body.and_then(|body| protocol::decode::<Reply<Q::Response>>(&body));
         let reply = reply.map_err(|error| PeerError::NoAnswer { peer, reason: error.to_string() })?;
@@ -341,11 +373,10 @@ impl Peers {
         request: &PeerRequest,
         limit: Duration,
     ) -> Result<Vec<u8>, PeerError> {
-        let mut connection = match (self.take_idle(peer), request) {
-            (Some(connection), _) => connection,
-            (None, PeerRequest::Store(_) | PeerRequest::ReplicatedStore(_)) => self.connect_to_store(peer).await?,
-            (None, _) => self.connect(peer).await?,
-        };
+        let mut connection = self.pooled(peer).await?;
+        if matches!(request, PeerRequest::Store(_) | PeerRequest::ReplicatedStore(_)) {
+            connection = self.check_joined(connection)?;
+        }
         let response = match timeout(limit, connection.exchange_frames(request)).await {
             Ok(response) => response.map_err(|error| PeerError::NoAnswer { peer, reason: error.to_string() })?,
             Err(_) => {
@@ -440,6 +471,10 @@ async fn connect(peer: SocketAddr) -> io::Result<TcpStream> {
     let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(peer)).await.map_err(late)??;
     set_options(&stream)?;
     Ok(stream)
+}
+
+fn no_greeting(peer: SocketAddr) -> PeerError {
+    PeerError::Unreachable { peer, reason: format!("no response within {} s", GREETING_TIMEOUT.as_secs()) }
 }
 
 fn tls_error(error: &io::Error) -> Option<&rustls::Error> {

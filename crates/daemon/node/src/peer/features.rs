@@ -50,6 +50,8 @@ pub enum Feature {
     SharedPids = 22,
     /// File flags and renamed directories in transfers, and the seals and repairs of standby copies.
     VerifiedCopies = 23,
+    /// One request renews many leases.
+    RenewAll = 24,
 }
 
 /// The features that a peer has. Release 0.1.0 has none.
@@ -59,7 +61,7 @@ pub struct Features(u32);
 
 impl Features {
     /// Those of this release.
-    pub const OWN: Features = Features::up_to(Feature::VerifiedCopies);
+    pub const OWN: Features = Features::up_to(Feature::RenewAll);
 
     pub(crate) const fn up_to(last: Feature) -> Features {
         Features(last as u32)

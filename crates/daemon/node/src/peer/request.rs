@@ -282,7 +282,9 @@ requests!(enum JobRequest in PeerRequest::Job {
     CheckFailover(definition: Box<JobDefinition>) -> (),
     /// That node begins a term as the witness of a job on the requesting node.
     Enlist { from: String } -> Term,
-    /// Whether that node extends its promise not to declare the job lost.
+    /// For each term, whether that node extends its promise not to declare the job lost.
+    RenewAll { from: String, terms: Vec<Term> } -> Vec<bool>,
+    /// As [`RenewAll`], with a node of release 0.5.
     Renew { from: String, term: Term } -> bool,
 });
 
