@@ -150,6 +150,26 @@ pub fn set_attribute_at(path: &OsStr, name: &[u8], value: &[u8]) -> io::Result<(
     check(unsafe { libc::lsetxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) }).map(drop)
 }
 
+const ACL: &str = "system.posix_acl_access";
+
+/// The access ACL of a file, which may be opened with `O_PATH`; empty if it has none.
+pub fn acl(fd: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
+    let path = format!("/proc/self/fd/{}", fd.as_raw_fd());
+    let mut value = Vec::with_capacity(ATTRIBUTE_BYTES);
+    match rustix::fs::getxattr(path, ACL, rustix::buffer::spare_capacity(&mut value)) {
+        Ok(_) | Err(rustix::io::Errno::NODATA | rustix::io::Errno::OPNOTSUPP) => Ok(value),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Gives a file the result of [`acl`]. A symbolic link is not followed.
+pub fn set_acl_at(path: &OsStr, acl: &[u8]) -> io::Result<()> {
+    match set_attribute_at(path, ACL.as_bytes(), acl) {
+        Err(error) if acl.is_empty() && error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(()),
+        set => set,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::fd::AsFd;

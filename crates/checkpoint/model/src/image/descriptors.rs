@@ -783,6 +783,9 @@ pub struct SocketFile {
     pub mode: u32,
     /// Owner and group.
     pub owner: (u32, u32),
+    /// The value of its attribute `system.posix_acl_access`; empty without an ACL.
+    #[serde(default, skip_serializing_if = "<[u8]>::is_empty")]
+    pub acl: ByteBuf,
 }
 
 /// Device, inode, and mtime in nanoseconds. Device and inode alone are equal on cloned disks.

@@ -96,16 +96,17 @@ pub(crate) fn dump(
 }
 
 fn entries(own: &OwnTmpfs, known: &mut HashSet<Identity>, sent: &Sent, deadline: Deadline) -> io::Result<Vec<Entry>> {
-    let details = |full: &Path, metadata: &Metadata| (!own.is_shm()).then(|| details(full, metadata)).transpose();
+    // In /dev/shm, only attributes such as ACLs are worth their space in the image.
+    let details = |full: &Path, metadata: &Metadata| {
+        details(full, metadata).map(|it| Some(it).filter(|it| !own.is_shm() || !it.attributes.is_empty()))
+    };
     let mut entries = Vec::new();
     // The trailing slash makes system calls follow the magic link in /proc.
     let top = own.top.join("");
     let metadata = fs::metadata(&top)?;
-    if !own.is_shm() || (metadata.mode() & 0o7777, metadata.uid(), metadata.gid()) != (SHM_MODE, 0, 0) {
-        entries.push(Entry {
-            details: details(&top, &metadata)?,
-            ..entry(Path::new(""), &metadata, EntryKind::Directory)
-        });
+    let root = Entry { details: details(&top, &metadata)?, ..entry(Path::new(""), &metadata, EntryKind::Directory) };
+    if root.details.is_some() || (metadata.mode() & 0o7777, metadata.uid(), metadata.gid()) != (SHM_MODE, 0, 0) {
+        entries.push(root);
     }
     walk(&top, Path::new(""), &mut |path, full, metadata| {
         deadline.check_io()?;

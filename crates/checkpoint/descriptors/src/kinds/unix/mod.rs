@@ -290,7 +290,8 @@ pub(crate) fn file(seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Opt
         |found_status: &fd::Status| (found_status.device, found_status.inode) == (status.device, status.inode);
     let found = view.path_to(seen, path.as_bytes(), matches);
     let Some(path) = found.or_else(|| other_name(path.as_bytes(), &status, view)) else { return Ok(None) };
-    Ok(Some(SocketFile { path: ByteBuf::from(path), mode: status.mode & 0o7777, owner: (status.uid, status.gid) }))
+    let (mode, acl) = (status.mode & 0o7777, sys::fs::inodes::acl(file.as_fd())?.into());
+    Ok(Some(SocketFile { path: ByteBuf::from(path), mode, owner: (status.uid, status.gid), acl }))
 }
 
 /// Finds another hard link to a socket file in the same directory. Some servers publish a socket atomically: they bind

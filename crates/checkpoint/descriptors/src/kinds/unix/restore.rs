@@ -508,7 +508,7 @@ mod tests {
     fn listener(directory: &Path, name: &str) -> UnixImage {
         let path = directory.join(name).as_os_str().as_bytes().to_vec();
         let family = u16::try_from(libc::AF_UNIX).expect("it is small").to_ne_bytes();
-        let file = SocketFile { path: path.clone().into(), owner: (0, 0), mode: 0o600 };
+        let file = SocketFile { path: path.clone().into(), owner: (0, 0), mode: 0o600, acl: Default::default() };
         UnixImage {
             inode: 0,
             kind: libc::SOCK_STREAM,

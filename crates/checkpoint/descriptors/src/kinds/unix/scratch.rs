@@ -274,7 +274,11 @@ pub(super) fn bind_in_scratch(
     }
     let mut scratch = roots.place(directory, below)?;
     passed.iter().try_for_each(|directory| scratch.root.create_directories(directory))?;
-    with_root(&scratch, || socket::bind(fd, address))?;
+    with_root(&scratch, || {
+        socket::bind(fd, address)?;
+        // This also removes an ACL that the file has inherited from the target's directory.
+        file.map_or(Ok(()), |(file, _)| sys::fs::inodes::set_acl_at(OsStr::from_bytes(path), &file.acl))
+    })?;
     let node = fd::open_at(Some(scratch.root.parent.as_fd()), scratch.file().as_os_str(), libc::O_PATH, 0)?;
     let Some((file, socket)) = file else {
         fd::set_owner_and_mode(node.as_fd(), None, 0o777)?;
