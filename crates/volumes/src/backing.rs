@@ -13,13 +13,18 @@ use std::os::unix::fs::FileExt;
 use rustix::fs::{Advice, FallocateFlags};
 use rustix::io::Errno;
 
+use crate::disk::DiskUsage;
+use crate::tree::proc_path;
+
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 pub(crate) const GROUP_BLOCKS: u64 = 8 * BLOCK_BYTES;
 const DESCRIPTOR_BYTES: usize = 64;
 const DESCRIPTORS_PER_BLOCK: usize = 64;
 const INODES_PER_BLOCK: u64 = 16;
 /// How many of the lowest free inodes are backed.
-const NEXT_INODES: u64 = 2048;
+const NEXT_INODES: u64 = 8192;
+/// A group with no more used blocks than this has just a backup of the superblock and the descriptors.
+const BACKUP_BLOCKS_MAX: u64 = 1025;
 
 /// The record of which parts of an image are allocated.
 #[derive(Debug)]
@@ -58,15 +63,17 @@ impl Superblock {
 }
 
 /// `struct ext4_group_desc`. The high halves of its fields are zero below 16 TiB.
-struct Group {
-    block_bitmap: u64,
-    inode_bitmap: u64,
-    inode_table: u64,
-    free_blocks: u64,
-    free_inodes: u64,
-    has_block_bitmap: bool,
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Group {
+    pub block_bitmap: u64,
+    pub block_bitmap_checksum: u64,
+    pub inode_bitmap: u64,
+    pub inode_table: u64,
+    pub free_blocks: u64,
+    pub free_inodes: u64,
+    pub has_block_bitmap: bool,
     /// The inodes at the end of the table that were never used.
-    unused_inodes: u64,
+    pub unused_inodes: u64,
 }
 
 impl Group {
@@ -74,6 +81,7 @@ impl Group {
         const BLOCK_UNINIT: u64 = 2;
         Group {
             block_bitmap: number(&bytes[0x0..0x4]),
+            block_bitmap_checksum: number(&bytes[0x18..0x1a]),
             inode_bitmap: number(&bytes[0x4..0x8]),
             inode_table: number(&bytes[0x8..0xc]),
             free_blocks: number(&bytes[0xc..0xe]),
@@ -81,6 +89,11 @@ impl Group {
             has_block_bitmap: number(&bytes[0x12..0x14]) & BLOCK_UNINIT == 0,
             unused_inodes: number(&bytes[0x1c..0x1e]),
         }
+    }
+
+    /// Whether nearly all its blocks are free.
+    pub fn is_empty(&self) -> bool {
+        self.free_blocks + BACKUP_BLOCKS_MAX >= GROUP_BLOCKS
     }
 }
 
@@ -138,15 +151,46 @@ impl Backing {
         Ok(())
     }
 
-    /// The byte ranges of the groups that have been in use.
-    pub fn used_groups(&self, source: &File) -> io::Result<Vec<Range<u64>>> {
-        let (mut ranges, size) = (Vec::new(), GROUP_BLOCKS * BLOCK_BYTES);
-        for (index, descriptor) in (0_u64..).zip(self.descriptors(source)?) {
-            if Group::parse(&descriptor).has_block_bitmap {
-                append(&mut ranges, index * size..(index + 1) * size);
+    pub fn table_blocks(&self) -> u64 {
+        self.tables.iter().map(|table| table.end - table.start).sum()
+    }
+
+    pub fn groups(&self, source: &File) -> io::Result<Vec<Group>> {
+        Ok(self.descriptors(source)?.iter().map(Group::parse).collect())
+    }
+
+    /// The free extents of a group.
+    pub fn free_blocks(&self, source: &File, index: u64, group: &Group) -> io::Result<Vec<Range<u64>>> {
+        let used = self.used_blocks(source, index, group)?;
+        Ok(self.data_blocks(index).into_iter().flat_map(|range| without(range, &used)).collect())
+    }
+
+    /// Allocates free extents of a group, and the bitmap that records their use.
+    pub fn allocate_free(
+        &self,
+        image: &File,
+        group: &Group,
+        extents: impl Iterator<Item = Range<u64>>,
+    ) -> io::Result<()> {
+        /// Fewer calls are worth more than skipping a few blocks that are allocated already.
+        const GAP_BLOCKS_MAX: u64 = 2048;
+        let mut merged: Vec<Range<u64>> = Vec::new();
+        for extent in extents {
+            match merged.last_mut() {
+                Some(last) if extent.start - last.end <= GAP_BLOCKS_MAX => last.end = extent.end,
+                _ => merged.push(extent),
             }
         }
-        Ok(ranges)
+        allocate(image, block(group.block_bitmap))?;
+        for range in merged.into_iter().flat_map(|range| without(range, &self.tables)) {
+            // A failing fallocate(2) would first fill the disk for all other programs.
+            let disk = DiskUsage::of(&proc_path(image))?;
+            if disk.lacks(disk.margin_bytes() + (range.end - range.start) * BLOCK_BYTES) {
+                return Err(Errno::NOSPC.into());
+            }
+            allocate(image, range)?;
+        }
+        Ok(())
     }
 
     /// Returns a function from an inode's number to its position in bytes.
@@ -172,13 +216,17 @@ impl Backing {
         Ok(descriptors)
     }
 
+    /// The blocks of a group, without the tables.
+    fn data_blocks(&self, index: u64) -> Vec<Range<u64>> {
+        without(index * GROUP_BLOCKS..self.blocks.min((index + 1) * GROUP_BLOCKS), &self.tables)
+    }
+
     /// The used blocks of a group, without the tables.
     fn used_blocks(&self, source: &File, index: u64, group: &Group) -> io::Result<Vec<Range<u64>>> {
         if !group.has_block_bitmap {
             return Ok(Vec::new());
         }
-        let first = index * GROUP_BLOCKS;
-        let candidates = without(first..self.blocks.min(first + GROUP_BLOCKS), &self.tables);
+        let (first, candidates) = (index * GROUP_BLOCKS, self.data_blocks(index));
         if group.free_blocks == 0 {
             return Ok(candidates);
         }

@@ -35,9 +35,18 @@ const BLOCK_BYTES: u32 = 4096;
 /// Listed in full, since defaults differ between versions of e2fsprogs, and some features take an inode.
 const FEATURES: &str = "none,has_journal,ext_attr,dir_index,filetype,extent,64bit,flex_bg,sparse_super,large_file,huge_file,\
     dir_nlink,extra_isize,metadata_csum";
-/// `discard` returns freed blocks to the node's disk. A sparse file's inode tables need no zeroing.
-const MOUNT_OPTIONS: &[u8] = b"discard,noinit_itable";
-const PREALLOCATED_OPTIONS: &[u8] = b"nodiscard,noinit_itable";
+/// The `SpaceGuard` decides which freed blocks return to the node's disk. A new file's inode tables need no zeroing.
+const MOUNT_OPTIONS: &[u8] = b"nodiscard,noinit_itable";
+/// The attributes of each mount in sysfs.
+const TUNING: [(&str, &str); 3] = [
+    // A loop device zeroes blocks by punching a hole.
+    ("extent_max_zeroout_kb", "0"),
+    // The guard can predict a first fit: the groups are searched in order, and no request is aligned to a power of two.
+    ("mb_max_linear_groups", "65535"),
+    ("mb_order2_req", "32"),
+];
+/// The first inode that ext4 doesn't reserve. As the `inode_goal`, it gives each new file the lowest free one.
+const FIRST_INODE: u64 = 11;
 /// How far from the end of the inode table temporary files are created during a transfer.
 const SPARE_INODES: u64 = 1024;
 /// How long another mount of an image may last, such as that of a listing or of a job that has just left.
@@ -102,7 +111,6 @@ pub struct Image {
     device: LoopDevice,
     /// Keeps the detached mount alive.
     mount: OwnedFd,
-    is_preallocated: bool,
     /// Why the file system is smaller than specified, if it is.
     shortfall: Option<io::Error>,
 }
@@ -138,6 +146,16 @@ impl Image {
             io::Error::new(error.kind(), format!("can't grow it to the volume's new size: {error}"))
         });
         Ok(Image { shortfall, ..Image::attach(path, spec)? })
+    }
+
+    /// Mounts the image at `path`, unless it is mounted or being opened.
+    pub(crate) fn open_unused(path: &Path, spec: &ImageSpec) -> io::Result<Option<Image>> {
+        let (file, name) = (File::open(path)?, path.file_name().unwrap_or_default());
+        let found = file.metadata()?;
+        if file.try_lock().is_err() || LoopDevice::find(name, (found.dev(), found.ino()))?.is_some() {
+            return Ok(None);
+        }
+        Image::attach(path, spec).map(Some)
     }
 
     /// Durably grows the image at `path` to the size in `spec`, also while a job uses it. Repeating the call completes
@@ -208,9 +226,9 @@ impl Image {
                 .map_err(|error| io::Error::other(format!("can't attach a loop device: {error}")))?,
         };
         used.extend(device.path().ends_with(format!("loop{}", spec.device)).then_some(spec.device));
-        let mount = mount(device.path(), spec.preallocated)?;
+        let mount = mount(device.path())?;
         MOUNT_COUNT.fetch_add(1, Ordering::Release);
-        Ok(Image { device, mount, is_preallocated: spec.preallocated, shortfall: None })
+        Ok(Image { device, mount, shortfall: None })
     }
 
     /// Removes the preferred loop devices that this process has used and that are idle now. Otherwise the kernel gives
@@ -249,7 +267,7 @@ impl Image {
         };
         let deadline = Instant::now() + UNMOUNT_TIMEOUT;
         self.mount = loop {
-            match mount(self.device.path(), self.is_preallocated) {
+            match mount(self.device.path()) {
                 // A child of another thread has the exclusive descriptor until it executes its program.
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy && Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(2));
@@ -278,14 +296,14 @@ impl Image {
         }
         let name = self.device.path().file_name().unwrap_or_default();
         let file = File::options().write(true).open(Path::new("/sys/fs/ext4").join(name).join("inode_goal"))?;
-        // The lock keeps the `SpaceGuard` from changing the goal.
+        // The lock keeps `tune` from changing the goal.
         file.lock_shared()?;
         let spare = rustix::fs::fstatvfs(&self.mount)?.f_files.saturating_sub(SPARE_INODES);
         Ok(InodeGoal { file, spare })
     }
 }
 
-/// Chooses the inode numbers of new files. Dropping it restores ext4's default allocation.
+/// Chooses the inode numbers of new files. After it is dropped, they get the lowest free ones.
 #[derive(Debug)]
 pub(crate) struct InodeGoal {
     file: File,
@@ -306,7 +324,7 @@ impl InodeGoal {
 
 impl Drop for InodeGoal {
     fn drop(&mut self) {
-        if let Err(error) = self.set(0) {
+        if let Err(error) = self.set(FIRST_INODE) {
             tracing::warn!(%error, "can't reset a volume's inode_goal");
         }
     }
@@ -318,15 +336,22 @@ pub(crate) fn mount_count() -> u64 {
 }
 
 /// Makes a detached mount of an image's loop device. Later mounts, such as a job's, share its options.
-pub(crate) fn mount(device: &Path, is_preallocated: bool) -> io::Result<OwnedFd> {
-    let options = if is_preallocated { PREALLOCATED_OPTIONS } else { MOUNT_OPTIONS };
-    let mount = sys::namespaces::mounts::make("ext4", device.as_os_str().as_bytes(), options)?;
-    if is_preallocated {
-        // A loop device zeroes blocks by punching a hole.
-        let sysfs = Path::new("/sys/fs/ext4").join(device.file_name().unwrap_or_default());
-        fs::write(sysfs.join("extent_max_zeroout_kb"), "0")?;
-    }
+pub(crate) fn mount(device: &Path) -> io::Result<OwnedFd> {
+    let mount = sys::namespaces::mounts::make("ext4", device.as_os_str().as_bytes(), MOUNT_OPTIONS)?;
+    tune(&Path::new("/sys/fs/ext4").join(device.file_name().unwrap_or_default()))?;
     Ok(mount)
+}
+
+/// Makes the mount with this directory in sysfs choose blocks and inodes predictably.
+pub(crate) fn tune(sysfs: &Path) -> io::Result<()> {
+    TUNING.iter().try_for_each(|(name, value)| fs::write(sysfs.join(name), value))?;
+    // The guard backs the lowest free inodes, and the blocks that ext4 looks for from their group. A transfer holds the
+    // lock while it chooses the inodes.
+    let goal = File::options().write(true).open(sysfs.join("inode_goal"))?;
+    if goal.try_lock().is_ok() {
+        goal.write_all_at(FIRST_INODE.to_string().as_bytes(), 0)?;
+    }
+    Ok(())
 }
 
 fn format(path: &Path, spec: &ImageSpec) -> io::Result<()> {

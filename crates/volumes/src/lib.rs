@@ -5,7 +5,7 @@
 //! | [`Storage`], [`Root`] | a node's directories, ext4 images and scratch directories |
 //! | [`Lock`], [`Writer`] | exclusive use of a volume, and the commands that write to its files |
 //! | [`Image`], `birth_times`, `growth` | the file system of a managed volume, which keeps file identity and directory order |
-//! | [`SpaceGuard`], [`DiskUsage`], `backing` | limits managed volumes to their disk's free space, and allocates the blocks that they use |
+//! | [`SpaceGuard`], [`DiskUsage`], `backing` | limits managed volumes to their disk's free space, and allocates the blocks that they use or will use next |
 //! | [`Mark`] | the extended attribute that says whose copy a tree is, and whether it is complete |
 //! | `seal` | whether another program has changed a stale copy |
 //! | [`Baseline`] | which files at a target are old versions of a volume's, and so may be replaced |

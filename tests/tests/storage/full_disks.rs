@@ -150,6 +150,10 @@ fn a_restart_repairs_a_volume_that_failed_while_the_daemon_was_down() {
     let jobs: Vec<api::JobView> = serde_json::from_str(&migd(&fixture, "ps --json")).expect("a listing");
     let volume = PathBuf::from(format!("/proc/{}/root/mnt", jobs[0].pid.expect("it runs")));
     fixture.lab.kill_daemon("A").expect("it was running");
+    // This takes the blocks that were allocated ahead.
+    assert!(
+        Command::new("fallocate").args(["-l", "1G"]).arg(volume.join("large")).status().expect("it starts").success()
+    );
     let mut names = 0_u32..;
     wait_until("the volume fails", || {
         fill(&fixture, "A");

@@ -5,6 +5,7 @@ mod file_identity;
 mod file_operations;
 mod file_transfer;
 mod full_disks;
+mod kept_writes;
 mod node_files;
 mod open_files;
 mod standby;

@@ -1,18 +1,21 @@
-//! Keeps managed volumes from accepting writes that their disk has no room for.
+//! Keeps the writes that managed volumes have accepted when their disk fills up.
 //!
-//! An image is sparse, so its file system learns of a full disk only at writeback. It then drops the data, or aborts
-//! its journal. Three measures prevent that:
+//! An image is sparse, so its file system would learn of a full disk only at writeback, and then drop the data or abort
+//! its journal. Four measures prevent that:
 //!
 //! 1. Every block that a volume uses is allocated on the disk (`backing`).
-//! 2. ext4's `reserved_clusters` limits each volume's free space to the disk's, less a margin and the *debt*: the data
-//!    that volumes have accepted but not yet placed. A volume is offered all of that, so no writer waits for this module.
-//! 3. If the disk fills up all the same, the debt is written to space that was held for it (`ballast`).
+//! 2. So are the free blocks that it will use next, for its unwritten data and for what it accepts until the next passes
+//!    (`runway`). No other program can take that space, and writeback doesn't wait for this module.
+//! 3. ext4's `reserved_clusters` limits each volume's free space to the disk's, less a margin. A volume is offered all of
+//!    that, so no writer waits for this module, and a full disk makes its next write fail with `ENOSPC`.
+//! 4. The *debt* is the data that volumes have accepted beyond their runways, as when an idle one begins to write at the
+//!    moment that the disk fills up. It is written to space that all volumes share (`ballast`).
 //!
-//! This is polling, so writeback that comes between the filling of the disk and the third step fails. Only allocating
-//! a volume's whole size rules that out, so a preallocated volume needs none of the measures.
+//! A preallocated volume needs none of the measures.
 
 mod ballast;
 mod mounted;
+mod runway;
 
 use std::collections::HashMap;
 use std::os::unix::fs::DirEntryExt;
@@ -27,8 +30,10 @@ pub use mounted::VolumeState;
 use crate::disk::DiskUsage;
 use crate::image;
 
-/// With more room than this, the volumes are examined only once in [`RELAXED_PERIOD`].
+/// With more room than this and no active volume, each volume adds [`PERIOD_PER_VOLUME`] to the time between passes, up
+/// to [`RELAXED_PERIOD`].
 const AMPLE_BYTES: u64 = 8 << 30;
+const PERIOD_PER_VOLUME: Duration = Duration::from_millis(10);
 const RELAXED_PERIOD: Duration = Duration::from_secs(1);
 /// The space that a flush may need beyond the debt.
 const METADATA_BYTES: u64 = 4 << 20;
@@ -65,10 +70,11 @@ impl SpaceGuard {
     /// # Errors
     /// If the disk or the list of mounts can't be read.
     pub fn tick(&mut self) -> io::Result<Option<HashMap<String, VolumeState>>> {
-        let count = image::mount_count();
+        let (count, volumes) = (image::mount_count(), self.volumes().count().try_into().unwrap_or(u32::MAX));
+        let is_early = |at: Instant| at.elapsed() < RELAXED_PERIOD.min(PERIOD_PER_VOLUME * volumes);
+        let is_calm = self.full_since.is_none() && !self.volumes().any(Mounted::is_active);
         if let Some((at, _)) = self.last_pass.filter(|(_, before)| *before == count)
-            && (self.volumes().next().is_none()
-                || at.elapsed() < RELAXED_PERIOD && self.full_since.is_none() && self.room_bytes()? > AMPLE_BYTES)
+            && (volumes == 0 || is_early(at) && is_calm && self.room_bytes()? > AMPLE_BYTES)
         {
             return Ok(None);
         }
@@ -94,16 +100,22 @@ impl SpaceGuard {
             let find = || Mounted::find(Path::new(&entry.file_name()), &self.directory, keep_bytes).ok();
             self.mounts.extend(known.remove(&entry.ino()).or_else(find).map(|found| (entry.ino(), found)));
         }
+        known.into_values().flatten().map(Mounted::retire).for_each(note);
         Ok(self.mounts.len() == entries.len())
     }
 
     fn adapt(&mut self) -> io::Result<()> {
-        self.each(|volume| volume.measure().and_then(|()| volume.back(0)));
-        // Writeback since the measurement counts twice, which errs on the safe side until the next pass.
-        let room = self.room_bytes()?;
-        self.each(|volume| volume.limit(room));
+        self.each(Mounted::measure);
+        // The limit comes first, because allocating waits for the disk.
+        let room = self.limit()?;
+        self.each(|volume| volume.back(0));
         if room >= METADATA_BYTES {
             self.full_since = None;
+            let (disk, active) = (DiskUsage::of(&self.directory)?, self.volumes().filter(|it| it.is_active()).count());
+            // On tmpfs a runway would take memory.
+            let unused = if disk.is_in_memory { 0 } else { disk.available_bytes.saturating_sub(disk.margin_bytes()) };
+            self.each(|volume| volume.pave(unused / active.max(1) as u64));
+            let room = self.limit()?;
             return self.resize_ballast(room);
         }
         let Some(since) = self.full_since else {
@@ -147,7 +159,7 @@ impl SpaceGuard {
             }
             note(self.ballast.release((volume.debt_bytes() + METADATA_BYTES).saturating_sub(usable()?)));
             // Without room the data is safer in memory, where it stays until the kernel's own writeback.
-            if usable()? > volume.debt_bytes() {
+            if usable()? >= volume.debt_bytes() {
                 note(volume.flush().and_then(|()| volume.back(0)));
             }
         }
@@ -170,10 +182,22 @@ impl SpaceGuard {
         note(self.ballast.release(held.saturating_sub(wanted.max(kept))));
         note(self.ballast.grow(&self.directory, wanted.min(held.midpoint(room))));
         if self.ballast.bytes() != held {
-            let room = self.room_bytes()?;
-            self.each(|volume| volume.limit(room));
+            self.limit()?;
         }
         Ok(())
+    }
+
+    /// Offers the volumes the disk's room, and returns it. On a full disk, their runways are for the writes that they
+    /// have accepted.
+    fn limit(&mut self) -> io::Result<u64> {
+        // Writeback since the measurement counts twice, which errs on the safe side until the next pass.
+        let (disk, debt) = (DiskUsage::of(&self.directory)?, self.debt_bytes());
+        let unused = disk.available_bytes.saturating_sub(disk.margin_bytes());
+        self.each(|volume| {
+            let lead = if unused < METADATA_BYTES { 0 } else { volume.lead_bytes(disk.margin_bytes()) };
+            volume.limit((unused + lead).saturating_sub(debt))
+        });
+        Ok(unused.saturating_sub(debt))
     }
 
     /// How much more the volumes may accept.

@@ -2,16 +2,18 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsFd;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use sys::fs::loop_device::LoopDevice;
 use sys::fs::usage::{self, Free};
 
+use super::runway::{Runway, Surplus};
 use crate::backing::{BLOCK_BYTES, Backing};
-use crate::image;
+use crate::image::{self, Image, ImageSpec};
 use crate::tree::proc_path;
 
 /// The directory with an entry for each mounted ext4 file system.
@@ -21,6 +23,16 @@ pub(super) const SYSFS: &str = "/sys/fs/ext4";
 const GRACE: (u64, Duration) = (32, Duration::from_secs(30));
 /// A volume with less room than this counts as full, because ext4 refuses a whole folio.
 const FULL_BLOCKS: u64 = 512;
+/// The runway of a volume that writes little, and the step by which a runway grows.
+const RUNWAY_BLOCKS: u64 = 8192;
+/// ext4 sets aside up to as many blocks again for a file that grows. This much of a runway allows for that.
+const SLACK_BLOCKS_MAX: u64 = 65_536;
+/// A runway covers this many passes of growth at the last rate, up to that many blocks.
+const GROWTH: (u64, u64) = (5, 65_536);
+/// How long a volume keeps its runway after its last change.
+const ACTIVE: Duration = Duration::from_secs(60);
+/// An image that takes this much more than its file system uses has a surplus from an earlier mount.
+const SURPLUS_BLOCKS_MIN: u64 = 16_384;
 
 /// The state of a mounted managed volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,8 +75,13 @@ pub(super) struct Mounted {
     reserved_min: u64,
     /// The highest `reserved_clusters` during the [`GRACE`], and its beginning.
     grace: Option<(u64, Instant)>,
-    /// Whether ext4 has been told to use the lowest free inodes.
-    packs_inodes: Option<bool>,
+    is_full: bool,
+    runway: Runway,
+    /// The usage at which the runway has last seen the groups.
+    observed_at: Option<Usage>,
+    /// The runway lasts until only this many blocks are free.
+    runway_end: u64,
+    changed_at: Option<Instant>,
 }
 
 impl Mounted {
@@ -102,9 +119,22 @@ impl Mounted {
             reserved,
             reserved_min: if is_new { reserved } else { defaults[0] },
             grace: None,
-            packs_inodes: None,
+            is_full: false,
+            runway: Runway::default(),
+            observed_at: None,
+            runway_end: u64::MAX,
+            changed_at: None,
         };
+        // An earlier release may have mounted it.
+        image::tune(&proc_path(&mounted.sysfs))?;
         mounted.measure()?;
+        mounted.changed_at.take_if(|_| mounted.usage.delayed_blocks == 0);
+        mounted.observe(&source)?;
+        // Nearly all inode tables are holes.
+        let used = (mounted.backing.blocks - mounted.backing.table_blocks()).saturating_sub(mounted.usage.free.blocks);
+        if inode.blocks() * 512 / BLOCK_BYTES > used + SURPLUS_BLOCKS_MIN {
+            mounted.runway.distrust(Instant::now());
+        }
         mounted.grace = is_new.then(|| (mounted.usage.free.blocks.saturating_sub(GRACE.0), Instant::now()));
         // A failure is repeated, and reported, by the next call.
         let _ = mounted.back(keep_bytes);
@@ -114,13 +144,79 @@ impl Mounted {
     pub fn measure(&mut self) -> io::Result<()> {
         let free = usage::free(self.device)?;
         self.free_before = self.usage.free.blocks;
-        self.usage = Usage { free, delayed_blocks: read_number(&self.sysfs, "delayed_allocation_blocks")? };
+        let usage = Usage { free, delayed_blocks: read_number(&self.sysfs, "delayed_allocation_blocks")? };
+        if std::mem::replace(&mut self.usage, usage) != usage {
+            self.changed_at = Some(Instant::now());
+        }
         Ok(())
     }
 
-    /// The disk space that completed writes will need.
+    /// The disk space that completed writes will need beyond the runway.
     pub fn debt_bytes(&self) -> u64 {
-        if self.is_preallocated { 0 } else { self.usage.delayed_blocks * BLOCK_BYTES }
+        let beyond = self.runway_end.saturating_sub(self.usage.free.blocks);
+        if self.is_preallocated { 0 } else { self.usage.delayed_blocks.min(beyond) * BLOCK_BYTES }
+    }
+
+    /// How much more it can accept for the space of its runway. Of the parts that it is unlikely to reach, only
+    /// `aside_bytes_max` count, because the disk must advance them until [`Mounted::flush`].
+    pub fn lead_bytes(&self, aside_bytes_max: u64) -> u64 {
+        let (free, held) = (self.usage.free.blocks, self.runway.held());
+        let aside = held.saturating_sub((free + self.usage.delayed_blocks).saturating_sub(self.runway_end));
+        free.saturating_sub(self.runway_end).min(held) * BLOCK_BYTES + (aside * BLOCK_BYTES).min(aside_bytes_max)
+    }
+
+    /// Whether it has changed lately, and so has a runway.
+    pub fn is_active(&self) -> bool {
+        !self.is_preallocated && self.changed_at.is_some_and(|at| at.elapsed() < ACTIVE)
+    }
+
+    /// Adapts the runway to the unwritten data and the rate of growth, taking at most half of `room_bytes` more.
+    pub fn pave(&mut self, room_bytes: u64) -> io::Result<()> {
+        if self.is_preallocated || !self.is_active() && self.runway.held() == 0 && !self.runway.has_surplus() {
+            return Ok(());
+        }
+        let (device, now) = (self.open_device()?, Instant::now());
+        self.observe(&device)?;
+        let (delayed, space) = (self.usage.delayed_blocks, self.runway.held() + room_bytes / BLOCK_BYTES);
+        let growth = (self.growth_bytes() / BLOCK_BYTES * GROWTH.0).min(GROWTH.1);
+        let slack = delayed.min(SLACK_BLOCKS_MAX);
+        let wanted = (delayed + slack + growth + RUNWAY_BLOCKS / 2).next_multiple_of(RUNWAY_BLOCKS);
+        let length = if self.is_active() || delayed > 0 { wanted.min(Runway::affordable(space)) } else { 0 };
+        self.runway.plan(length, space / 2, now);
+        match self.runway.extend(&self.backing, &device, &File::options().write(true).open(&self.image)?) {
+            Ok(()) => {
+                self.runway_end = (self.usage.free.blocks + delayed).saturating_sub(length - slack.min(length / 2))
+            }
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
+            Err(error) => return Err(error),
+        }
+        if self.debt_bytes() > 0 {
+            return Ok(());
+        }
+        let surplus = self.runway.take_surplus(&self.backing, &device, Surplus::Aged(now))?;
+        if surplus.is_empty() { Ok(()) } else { trim(&self.open_root()?, &self.sysfs, surplus) }
+    }
+
+    /// Returns the runway and the freed blocks of an image that has been unmounted.
+    pub fn retire(mut self) -> io::Result<()> {
+        if self.is_preallocated || self.changed_at.is_none() && !self.runway.has_surplus() {
+            return Ok(());
+        }
+        let spec = ImageSpec::new(self.id, 0, rustix::fs::minor(self.device));
+        let Some(image) = Image::open_unused(&self.image, &spec)? else { return Ok(()) };
+        let (device, now) = (File::open(image.device())?, Instant::now());
+        let backing = Backing::read(&device)?;
+        self.runway.observe(backing.groups(&device)?, now);
+        let sysfs = File::open(Path::new(SYSFS).join(image.device().file_name().unwrap_or_default()))?;
+        let root = File::open(proc_path(&image.root(self.image)?))?;
+        trim(&root, &sysfs, self.runway.take_surplus(&backing, &device, Surplus::All)?)
+    }
+
+    fn observe(&mut self, device: &File) -> io::Result<()> {
+        if self.observed_at.replace(self.usage) != Some(self.usage) {
+            self.runway.observe(self.backing.groups(device)?, Instant::now());
+        }
+        Ok(())
     }
 
     /// How much the volume has grown between the last two measurements.
@@ -159,22 +255,25 @@ impl Mounted {
             fs::write(attribute(&self.sysfs, "reserved_clusters"), reserved.to_string())?;
             self.reserved = reserved;
         }
-        self.pack_inodes(room < FULL_BLOCKS)
+        if std::mem::replace(&mut self.is_full, room < FULL_BLOCKS) != self.is_full {
+            // Blocks may have changed hands while the totals stayed the same.
+            self.backed_at = None;
+        }
+        Ok(())
     }
 
-    /// Writes all dirty data to the image, and discards the blocks of deleted files.
+    /// Writes all dirty data to the image. Returns the blocks of deleted files to the disk, and a runway that it has overrun.
     pub fn flush(&mut self) -> io::Result<()> {
-        let source = self.open_device()?;
-        let mount = image::mount(&Path::new("/dev").join(&self.name), self.is_preallocated)?;
-        let root = File::open(proc_path(&mount))?;
+        let (device, root) = (self.open_device()?, self.open_root()?);
+        let which = if self.debt_bytes() > 0 { Surplus::All } else { Surplus::Freed };
         rustix::fs::syncfs(&root)?;
-        // ext4 drops its own discards while a writer is out of space. Not every disk supports them.
-        for range in self.backing.used_groups(&source)? {
-            // Otherwise older kernels skip a group that they have trimmed before.
-            let _ = fs::write(attribute(&self.sysfs, "last_trim_minblks"), "2");
-            let _ = usage::trim(root.as_fd(), range);
+        self.measure()?;
+        self.observe(&device)?;
+        let freed = self.runway.take_surplus(&self.backing, &device, which)?;
+        if !freed.is_empty() {
+            self.runway_end = u64::MAX;
         }
-        self.measure()
+        trim(&root, &self.sysfs, freed)
     }
 
     pub fn is_read_only(&self) -> io::Result<bool> {
@@ -194,22 +293,8 @@ impl Mounted {
         })
     }
 
-    /// A new inode needs no free block, so the limit doesn't keep ext4 from writing to any part of its inode tables.
-    /// This confines it to the lowest free inodes, which are backed.
-    fn pack_inodes(&mut self, packs: bool) -> io::Result<()> {
-        if self.packs_inodes == Some(packs) && !packs {
-            return Ok(());
-        }
-        let goal = File::options().write(true).open(attribute(&self.sysfs, "inode_goal"))?;
-        // A transfer holds the lock while it chooses the inodes, and resets the goal afterwards.
-        if goal.try_lock().is_ok() {
-            goal.write_all_at(if packs { b"11" } else { b"0" }, 0)?;
-            if self.packs_inodes.replace(packs) != Some(packs) {
-                // Blocks may have changed hands while the totals stayed the same.
-                self.backed_at = None;
-            }
-        }
-        Ok(())
+    fn open_root(&self) -> io::Result<File> {
+        File::open(proc_path(&image::mount(&Path::new("/dev").join(&self.name))?))
     }
 
     /// Opens the device, unless it may belong to another image by now.
@@ -217,6 +302,19 @@ impl Mounted {
         let device = File::open(Path::new("/dev").join(&self.name))?;
         read_number(&self.sysfs, "reserved_clusters").map(|_| device)
     }
+}
+
+/// Returns the free blocks in these ranges to the disk.
+fn trim(root: &File, sysfs: &File, ranges: Vec<Range<u64>>) -> io::Result<()> {
+    for blocks in ranges {
+        // Otherwise ext4 skips a group that it has trimmed before.
+        let _ = fs::write(attribute(sysfs, "last_trim_minblks"), "2");
+        match usage::trim(root.as_fd(), blocks.start * BLOCK_BYTES..blocks.end * BLOCK_BYTES) {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => break,
+            trimmed => trimmed?,
+        }
+    }
+    Ok(())
 }
 
 /// Whether the file system on the device `name` has one of these options.

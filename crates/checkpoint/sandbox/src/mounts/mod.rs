@@ -21,7 +21,7 @@ pub(crate) const TMPFS_SOURCE: &str = "migd-tmpfs";
 pub const COVER_DIRECTORY: &str = "stale-notice";
 
 /// The options with which the daemon mounts a volume. Only the first mount of a device applies them.
-pub(crate) const EXT4_OPTIONS: &[u8] = b"discard,noinit_itable";
+pub(crate) const EXT4_OPTIONS: &[u8] = b"nodiscard,noinit_itable";
 /// Inode numbers of a tmpfs up to this one are reserved for init's mount points, whose count may differ between nodes.
 pub const TMPFS_RESERVED_INODES: u64 = 64;
 
