@@ -13,6 +13,7 @@
 //! | [`archive`] | trees as tar streams |
 //! | `tracking`, `ranges` | which files and byte ranges change during a transfer |
 //! | `provenance` | which directories migd has created |
+//! | [`Permissions`], [`Account`] | who may use a file |
 //! | `sharing` | detection of shared storage |
 //! | [`tree`] | file access confined to a directory, without following symbolic links |
 //! | `scan`, `content`, `metadata`, `flags`, `lookup`, `by_inode` | reading trees, blocks, attributes, file flags and paths |
@@ -22,6 +23,7 @@
 //! This crate doesn't depend on jobs, the cluster store or migrations. The caller decides which copy of a volume is
 //! current.
 
+mod access;
 pub mod archive;
 mod backing;
 mod baseline;
@@ -56,6 +58,7 @@ pub mod tree;
 mod users;
 mod v1;
 
+pub use access::{Account, Permissions};
 pub use baseline::Baseline;
 pub use content::Digest;
 pub use disk::DiskUsage;

@@ -1,6 +1,7 @@
 //! Volumes, their copies and backups, and the other files that jobs use.
 
 mod backups;
+mod exposure;
 mod file_identity;
 mod file_operations;
 mod file_transfer;

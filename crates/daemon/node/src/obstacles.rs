@@ -374,6 +374,43 @@ impl Participants {
                 let remedy = format!("give the path the same directories on node {target} as on node {}", self.source);
                 on_target("path_diverted", &path, "leads through a symbolic link or a file of another type", remedy)
             }
+            Conflict::OtherAccount { account, ours, theirs, path } => {
+                let (source, name) = (&self.source, ours.as_deref().unwrap_or("no account"));
+                let subject = match &path {
+                    Some(path) => format!("{} is accessible to", path.display()),
+                    None => "the job runs with".to_owned(),
+                };
+                let message = format!(
+                    "{subject} {account}, which is {name} on node {source} but {theirs} on node {target}, \
+                     so that account would get the job's data"
+                );
+                let remedy = format!(
+                    "use a node on which {account} is the same account or none, or give the job and its files an ID \
+                     that is free on all nodes"
+                );
+                Obstacle::new("other_account", message).remedy(remedy)
+            }
+            Conflict::Exposed { path, barrier, wanted } => {
+                let (word, source) = (ShellWord(&barrier), &self.source);
+                let message = format!(
+                    "other users could use {} on node {target}, where {} has other permissions than on node {source}",
+                    path.display(),
+                    barrier.display()
+                );
+                let commands = match wanted.acl.is_empty() {
+                    true => format!("chown {}:{} {word} && chmod {:04o} {word}", wanted.uid, wanted.gid, wanted.mode),
+                    false => format!("setfacl --restore=FILE, with the output of `getfacl -p {word}` on node {source}"),
+                };
+                let remedy = format!("unless programs on node {target} need that access, run there: {commands}");
+                Obstacle::new("exposed", message).remedy(remedy)
+            }
+            Conflict::Unencrypted(path) => {
+                let message =
+                    format!("{} is encrypted with fscrypt, and its copy on node {target} wouldn't be", path.display());
+                let remedy =
+                    format!("make it a directory volume, and encrypt and unlock that directory on node {target} too");
+                Obstacle::new("unencrypted", message).remedy(remedy)
+            }
             Conflict::NoSpace { path, needed, free } => {
                 let what = format!(
                     "needs {} MB of disk space, and {} MB are free",

@@ -1,5 +1,6 @@
 //! A running job's files as the job sees them. Its symbolic links are resolved inside its root.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -9,7 +10,7 @@ use api::added_containers::ROOTS;
 use daemon_node::node::registry::LocalJob;
 use daemon_node::task::boxed;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
-use volumes::Status;
+use volumes::{Account, Status};
 
 /// The root directory of a job's init. It holds no descriptor, which would keep the job's mounts alive.
 #[derive(Debug, Clone)]
@@ -43,6 +44,25 @@ impl JobRoot {
         let inits = children.split_whitespace().filter(|child| namespace(child) != namespace(shim));
         let root = |init| JobRoot { path: format!("/proc/{init}/root").into(), init: sys::Pid::from_raw(init) };
         inits.filter_map(|init| init.parse().ok()).map(root).find(|root| root.path.exists())
+    }
+
+    /// The users and groups of the job's processes. It blocks.
+    pub(crate) fn accounts(&self) -> BTreeSet<Account> {
+        let processes = fs::read_dir(self.path.join("proc")).into_iter().flatten().flatten();
+        let processes =
+            processes.filter(|entry| entry.file_name().to_str().is_some_and(|it| it.parse::<u32>().is_ok()));
+        let mut accounts = BTreeSet::new();
+        for status in processes.filter_map(|process| fs::read(process.path().join("status")).ok()) {
+            for (key, ids) in String::from_utf8_lossy(&status).lines().filter_map(|line| line.split_once(':')) {
+                let kind = match key {
+                    "Uid" => Account::User,
+                    "Gid" | "Groups" => Account::Group,
+                    _ => continue,
+                };
+                accounts.extend(ids.split_whitespace().filter_map(|id| id.parse().ok()).map(kind));
+            }
+        }
+        accounts
     }
 
     /// Looks up a path; `None` if the job has removed it. It blocks.

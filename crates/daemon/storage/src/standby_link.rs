@@ -418,7 +418,7 @@ impl Source {
             self.mounted().check_path(volume)?;
             let location = copies::location(volume);
             let conflict = transfer.plan_tree(&[&volume.id], &location, &location)?;
-            if let Some(conflict) = conflict.or(transfer.shortages().into_iter().next()) {
+            if let Some(conflict) = conflict.or(transfer.exposure()?).or(transfer.shortages().into_iter().next()) {
                 return Ok(Err(Reason::Conflict { volume: volume.name().into(), conflict }));
             }
             copied.push(location);

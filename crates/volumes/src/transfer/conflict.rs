@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use serde_bytes::ByteBuf;
 
 use super::protocol::Examined;
+use crate::access::{Account, Permissions};
 use crate::lookup::Space;
 use crate::mark::CopyState;
 use crate::root::Root;
@@ -57,6 +58,28 @@ pub enum Conflict {
         /// Inodes that are free.
         free: u64,
     },
+    /// An ID that the job uses belongs to another account on the target.
+    OtherAccount {
+        /// The ID.
+        account: Account,
+        /// Its name on the source.
+        ours: Option<String>,
+        /// Its name on the target.
+        theirs: String,
+        /// A file to which it gives access; `None` if a process of the job has it.
+        path: Option<PathBuf>,
+    },
+    /// Other users could use a file on the target.
+    Exposed {
+        /// The file.
+        path: PathBuf,
+        /// The directory above it that keeps them out on the source, or the file itself.
+        barrier: PathBuf,
+        /// Its permissions on the source.
+        wanted: Permissions,
+    },
+    /// fscrypt encrypts this file or directory, and wouldn't encrypt its copy.
+    Unencrypted(PathBuf),
 }
 
 /// The target's entries that may have data of its own.

@@ -8,6 +8,7 @@
 //! | `protocol`, `connection` | the messages, and the source's end of the connection |
 //! | `conflict` | whether the target's tree may be overwritten, and whether there is space |
 //! | `mirror`, `scope`, `renames`, `model`, `delta` | the source's side of a tree: change detection, renames and links, block differences |
+//! | `exposure` | whether the target would let other users at the files |
 //! | `identity` | the device number and birth times that an image has on the target |
 //! | `receiver`, `replica`, `stash` | the target's side of the transfer, and of a tree |
 //! | `standby`, `pause` | the source's side of a transfer that keeps a standby copy, and the limit of its pauses |
@@ -26,6 +27,7 @@
 mod conflict;
 mod connection;
 mod delta;
+mod exposure;
 mod fit;
 mod guard;
 mod identity;
@@ -107,6 +109,7 @@ pub struct Transfer {
     /// Entries to create at the target, parents first.
     missing: BTreeMap<PathBuf, Request>,
     needs: Needs,
+    exposure: exposure::Exposure,
     outdated_bytes: u64,
     tracks_changes: bool,
     has_earlier_target: bool,
@@ -130,6 +133,7 @@ impl Transfer {
             mirrors: Vec::new(),
             missing: BTreeMap::new(),
             needs: Needs::default(),
+            exposure: Default::default(),
             outdated_bytes: 0,
             tracks_changes: true,
             has_earlier_target: false,
@@ -298,6 +302,7 @@ impl Transfer {
                 })
             });
             self.missing.insert(path.to_owned(), request.at(|| path.to_owned())?);
+            self.note_file(path, false);
         }
         Ok(None)
     }
@@ -443,6 +448,7 @@ impl Transfer {
         {
             self.flagged = Some(root.shown(&item.path));
         }
+        self.exposure.add_tree(root, (to, &selection), &ours)?;
         let leases = Leases::read();
         ours.iter().try_for_each(|item| leases.check(&item.status).at(|| root.shown(&item.path)))?;
         let block_size = BlockSize::for_tree(ours.iter().map(|item| item.status.allocated).sum());

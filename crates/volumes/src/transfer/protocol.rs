@@ -3,7 +3,8 @@
 //! ```text
 //!  source                                    target
 //!    Look, Digests, Children, TakeProbe,
-//!    FindUser, Examine, Identify    ----->   responds; changes nothing
+//!    FindUser, Examine, Identify,
+//!    Access                         ----->   responds; changes nothing
 //!    Ensure, Accept                 ----->   creates parents and logs; marks the trees as partial
 //!    Rescue                         ----->   saves the files that another program has written to a standby copy
 //!  for each image:
@@ -27,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use super::identity::TargetIdentity;
+use crate::access::{Account, Permissions};
 use crate::content::{BlockSize, Digest, Hashes};
 use crate::lookup::{Lookup, Space};
 use crate::mark::{CopyState, Mark};
@@ -91,6 +93,8 @@ pub(super) enum Request {
     Migrating(bool),
     /// Saves files of an accepted tree outside it. [`Response::Rescued`].
     Rescue(TreeId, Vec<ByteBuf>),
+    /// [`Response::Access`].
+    Access(Vec<ByteBuf>, Vec<Account>),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -151,6 +155,8 @@ pub(super) enum Response {
     Identities(Vec<TargetIdentity>),
     /// The directory with the saved files.
     Rescued(ByteBuf),
+    /// The permissions along each path, and the name of each account.
+    Access(Vec<Vec<Permissions>>, Vec<Option<String>>),
 }
 
 /// The target's existing copy of a tree.

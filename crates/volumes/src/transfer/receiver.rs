@@ -239,6 +239,7 @@ impl Receiver {
                 Response::Done
             }
             Request::FindUser(files) => Response::User(users::find(&files.into_iter().collect())),
+            Request::Access(paths, accounts) => super::exposure::describe(&storage, &paths, &accounts)?,
             Request::Examine(spec) => {
                 // Keep tree ids in step: the source counts this request even if it fails.
                 self.trees.push(Tree::Failed);

@@ -142,6 +142,7 @@ impl Planner {
                 if theirs.status.is_some() && !is_regular {
                     self.note_conflict(path, Some(Conflict::Diverted(path.clone())));
                 } else {
+                    self.transfer.note_file(path, is_regular);
                     self.ensure(path, theirs)?;
                 }
                 Decision::Settled
@@ -257,6 +258,7 @@ impl Planner {
             self.reasons.push(Reason::PathTaken { path: path.clone(), is_temporary: paths::is_temporary(path) });
             return Ok(());
         }
+        self.transfer.note_file(path, false);
         let directory = path.parent().unwrap_or(path);
         let theirs = self.transfer.look_up_one(directory)?;
         if theirs.status.is_some_and(|status| status.kind == FileKind::Directory) {
@@ -271,6 +273,8 @@ impl Planner {
         let Some(status) = theirs.status else { return self.ensure(path, theirs) };
         if status.kind != ours.kind || *usage == Usage::Fifo && self.transfer.find_user([&status])?.is_some() {
             self.reasons.push(Reason::PathTaken { path: path.clone(), is_temporary: paths::is_temporary(path) });
+        } else if *usage == Usage::Fifo {
+            self.transfer.note_file(path, true);
         }
         Ok(())
     }

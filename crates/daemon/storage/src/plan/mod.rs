@@ -161,6 +161,10 @@ impl Planner {
 
     /// Plans the job's volumes and `files`.
     pub fn plan(&mut self, files: Vec<HeldFile>) -> Vec<Obstacle> {
+        // A container's IDs are those of its image.
+        if let Some(root) = self.job.root.as_ref().filter(|_| !self.storage.mounts.iter().any(api::Mount::is_root)) {
+            self.transfer.note_accounts(root.accounts());
+        }
         let planned = self.plan_mounts(&files).and_then(|()| {
             self.check_sources()?;
             self.check_identities(&files, Stage::Running)?;
@@ -487,7 +491,11 @@ impl Planner {
 
     /// The obstacles that a step has found.
     fn conclude(&mut self, step: Result<()>) -> Vec<Obstacle> {
-        self.reasons.extend(step.err().map(Reason::Storage));
+        let step = step.and_then(|()| if self.reasons.is_empty() { self.transfer.exposure() } else { Ok(None) });
+        match step {
+            Ok(conflict) => self.note_conflict(Path::new(""), conflict),
+            Err(error) => self.reasons.push(Reason::Storage(error)),
+        }
         if self.reasons.is_empty() {
             for conflict in self.transfer.shortages() {
                 self.note_conflict(Path::new(""), Some(conflict));
