@@ -75,6 +75,11 @@ impl Write for Watched {
     }
 }
 
+/// Whether either end has closed a connection.
+pub(crate) fn is_closed(socket: &TcpStream) -> bool {
+    sys::fd::readiness(socket.as_fd(), sys::libc::POLLRDHUP).is_ok_and(|events| events != 0)
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
@@ -108,9 +113,4 @@ mod tests {
         assert_eq!(to_slow.read(&mut [0]).unwrap(), 1);
         to_slow.write_all(b"next request").unwrap();
     }
-}
-
-/// Whether either end has closed a connection.
-pub(crate) fn is_closed(socket: &TcpStream) -> bool {
-    sys::fd::readiness(socket.as_fd(), sys::libc::POLLRDHUP).is_ok_and(|events| events != 0)
 }
