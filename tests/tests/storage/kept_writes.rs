@@ -34,7 +34,7 @@ fn check_run(fixture: &Fixture, run: usize, kinds: &[&str]) {
         // The disk fills up at another moment of the job's work each time.
         std::thread::sleep(Duration::from_millis(700 + (run as u64 * 3 + round) * 137 % 1000));
         let start = Instant::now();
-        let is_refused = || migd(fixture, &format!("ps {name}")).contains("disk full");
+        let is_refused = || !migd(fixture, &format!("ps -a {name}")).contains("running  ");
         hoard(&fixture.lab.names().state("A").join("filler"), || start.elapsed().as_secs() >= 2 && is_refused());
     }
     fs::write(stop, "").expect("the directory is writable");

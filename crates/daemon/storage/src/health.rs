@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use api::{JobStorage, StorageHealth};
@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 use volumes::{DiskUsage, SpaceGuard, VolumeState};
 
 const PERIOD: Duration = Duration::from_secs(1);
+const GUARD_NICE: i32 = -10;
 /// A directory with less free space than this counts as full.
 const FULL_BYTES: u64 = 2 << 20;
 
@@ -46,12 +47,18 @@ pub fn disks(paths: &StatePaths) -> Vec<Disk> {
 pub fn start(node: &Arc<Node>) {
     let (mut guard, states) = (SpaceGuard::new(node.paths.volumes()), Arc::<Mutex<States>>::default());
     let (latest, mut last_error) = (Arc::clone(&states), None::<io::ErrorKind>);
-    let adapt = move || match guard.tick() {
+    let mut tick = move || match guard.tick() {
         Ok(Some(found)) => *latest.lock() = found,
         Err(error) if last_error.replace(error.kind()) != Some(error.kind()) => {
             tracing::warn!(%error, "can't limit the managed volumes to the disk's free space");
         }
         _ => {}
+    };
+    let prioritize = Once::new();
+    let adapt = move || {
+        // The jobs that the guard must keep ahead of may be taking all CPU time. This applies to the calling thread.
+        prioritize.call_once(|| _ = rustix::process::setpriority_process(None, GUARD_NICE));
+        tick();
     };
     node.tasks.spawn_loop("volume space", repeat(SpaceGuard::PERIOD, Box::new(adapt)));
     let owner = Arc::downgrade(node);

@@ -106,8 +106,11 @@ impl SpaceGuard {
 
     fn adapt(&mut self) -> io::Result<()> {
         self.each(Mounted::measure);
-        // The limit comes first, because allocating waits for the disk.
-        let room = self.limit()?;
+        // Allocating waits for the disk, so a lower limit comes before it. A higher one needs its runway first.
+        let room = self.room_bytes()?;
+        if room < METADATA_BYTES || self.full_since.is_none() {
+            self.limit()?;
+        }
         self.each(|volume| volume.back(0));
         if room >= METADATA_BYTES {
             self.full_since = None;

@@ -165,9 +165,9 @@ impl Mounted {
         free.saturating_sub(self.runway_end).min(held) * BLOCK_BYTES + (aside * BLOCK_BYTES).min(aside_bytes_max)
     }
 
-    /// Whether it has changed lately, and so has a runway.
+    /// Whether it has changed lately or may be waiting for room, and so has a runway.
     pub fn is_active(&self) -> bool {
-        !self.is_preallocated && self.changed_at.is_some_and(|at| at.elapsed() < ACTIVE)
+        !self.is_preallocated && (self.is_full || self.changed_at.is_some_and(|at| at.elapsed() < ACTIVE))
     }
 
     /// Adapts the runway to the unwritten data and the rate of growth, taking at most half of `room_bytes` more.
@@ -250,7 +250,9 @@ impl Mounted {
         let room = room_bytes / BLOCK_BYTES;
         self.grace = self.grace.filter(|(_, since)| room < GRACE.0 && since.elapsed() < GRACE.1);
         let most = self.grace.map_or(u64::MAX, |(most, _)| most);
-        let reserved = self.usage.free.blocks.saturating_sub(room).min(most).max(self.reserved_min);
+        // Without room, deleting a file must not admit writes: ext4 would put them elsewhere than in its blocks.
+        let kept = if room == 0 { self.backing.blocks - 1 } else { self.usage.free.blocks.saturating_sub(room) };
+        let reserved = kept.min(most).max(self.reserved_min);
         if reserved != self.reserved {
             fs::write(attribute(&self.sysfs, "reserved_clusters"), reserved.to_string())?;
             self.reserved = reserved;
