@@ -38,12 +38,14 @@ const FEATURES: &str = "none,has_journal,ext_attr,dir_index,filetype,extent,64bi
 /// The `SpaceGuard` decides which freed blocks return to the node's disk. A new file's inode tables need no zeroing.
 const MOUNT_OPTIONS: &[u8] = b"nodiscard,noinit_itable";
 /// The attributes of each mount in sysfs.
-const TUNING: [(&str, &str); 3] = [
+const TUNING: [(&str, &str); 4] = [
     // A loop device zeroes blocks by punching a hole.
     ("extent_max_zeroout_kb", "0"),
-    // The guard can predict a first fit: the groups are searched in order, and no request is aligned to a power of two.
+    // The guard can predict a first fit: the groups are searched in order, no request is aligned to a power of two, and
+    // the search ends as soon as it may.
     ("mb_max_linear_groups", "65535"),
     ("mb_order2_req", "32"),
+    ("mb_min_to_scan", "0"),
 ];
 /// The first inode that ext4 doesn't reserve. As the `inode_goal`, it gives each new file the lowest free one.
 const FIRST_INODE: u64 = 11;

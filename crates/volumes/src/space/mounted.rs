@@ -24,7 +24,7 @@ const GRACE: (u64, Duration) = (32, Duration::from_secs(30));
 /// A volume with less room than this counts as full, because ext4 refuses a whole folio.
 const FULL_BLOCKS: u64 = 512;
 /// The runway of a volume that writes little, and the step by which a runway grows.
-const RUNWAY_BLOCKS: u64 = 8192;
+const RUNWAY_BLOCKS: u64 = 4096;
 /// ext4 sets aside up to as many blocks again for a file that grows. This much of a runway allows for that.
 const SLACK_BLOCKS_MAX: u64 = 65_536;
 /// A runway covers this many passes of growth at the last rate, up to that many blocks.
@@ -180,7 +180,7 @@ impl Mounted {
         let (delayed, space) = (self.usage.delayed_blocks, self.runway.held() + room_bytes / BLOCK_BYTES);
         let growth = (self.growth_bytes() / BLOCK_BYTES * GROWTH.0).min(GROWTH.1);
         let slack = delayed.min(SLACK_BLOCKS_MAX);
-        let wanted = (delayed + slack + growth + RUNWAY_BLOCKS / 2).next_multiple_of(RUNWAY_BLOCKS);
+        let wanted = (delayed + slack + growth + RUNWAY_BLOCKS * 3 / 4).next_multiple_of(RUNWAY_BLOCKS);
         let length = if self.is_active() || delayed > 0 { wanted.min(Runway::affordable(space)) } else { 0 };
         self.runway.plan(length, space / 2, now);
         match self.runway.extend(&self.backing, &device, &File::options().write(true).open(&self.image)?) {

@@ -30,6 +30,9 @@ const TRIM_DELAY: Duration = Duration::from_secs(7);
 const TRIMS_MAX: usize = 32;
 /// ext4 looks for an inode's blocks in the first of this many groups, or for a regular file's in the second.
 const FLEX_GROUPS: usize = 16;
+/// The largest unit of ext4's buddy allocator, and the most that writeback requests at once.
+const CHUNK_BLOCKS: u64 = 8192;
+const REQUEST_BLOCKS_MAX: u64 = 2048;
 
 #[derive(Debug, Clone, Default)]
 struct Track {
@@ -55,7 +58,11 @@ impl Track {
 
 /// The runway of one image. All amounts are in blocks.
 #[derive(Debug, Default)]
-pub(super) struct Runway(Vec<Track>);
+pub(super) struct Runway {
+    groups: Vec<Track>,
+    /// Whether the disk has room to allow for the blocks that ext4 [skips](head).
+    allows_for_skips: bool,
+}
 
 impl Runway {
     /// The longest runway that takes at most about half of this much disk space. Up to four groups have a part of it that
@@ -66,14 +73,14 @@ impl Runway {
 
     /// The disk space that it takes.
     pub fn held(&self) -> u64 {
-        self.0.iter().map(|track| track.reach.min(track.group.free_blocks)).sum()
+        self.groups.iter().map(|track| track.reach.min(track.group.free_blocks)).sum()
     }
 
     /// Notes the current state of the groups.
     pub fn observe(&mut self, groups: Vec<Group>, now: Instant) {
         for (index, group) in groups.into_iter().enumerate() {
-            match self.0.get_mut(index) {
-                None => self.0.push(Track { group, ..Track::default() }),
+            match self.groups.get_mut(index) {
+                None => self.groups.push(Track { group, ..Track::default() }),
                 Some(track) if track.group == group => {}
                 Some(track) => {
                     if group.free_blocks > track.group.free_blocks {
@@ -91,7 +98,7 @@ impl Runway {
     /// Has all groups trimmed in which an earlier mount or daemon may have left a surplus.
     pub fn distrust(&mut self, now: Instant) {
         let mut distance = 0;
-        for track in &mut self.0 {
+        for track in &mut self.groups {
             distance = if track.group.has_block_bitmap { 0 } else { distance + 1 };
             track.surplus_since = (distance <= FLEX_GROUPS).then_some(now);
         }
@@ -100,26 +107,27 @@ impl Runway {
     /// Chooses the groups of a runway of this length, within the disk space `budget`.
     pub fn plan(&mut self, length: u64, budget: u64, now: Instant) {
         let reach = length.min(GROUP_BLOCKS);
-        let in_use = self.0.iter().filter(|track| track.group.has_block_bitmap);
+        self.allows_for_skips = budget >= 8 * CHUNK_BLOCKS;
+        let in_use = self.groups.iter().filter(|track| track.group.has_block_bitmap);
         let used: u64 = in_use.map(|track| GROUP_BLOCKS.saturating_sub(track.group.free_blocks)).sum();
         let mut left = budget.min(2 * length + 6 * reach + used / 8);
-        let empty = Vec::from_iter((0..self.0.len()).filter(|index| self.0[*index].group.is_empty()));
+        let empty = Vec::from_iter((0..self.groups.len()).filter(|index| self.groups[*index].group.is_empty()));
         // ext4 skips a group that another CPU is searching.
         let count = usize::try_from(length.div_ceil(GROUP_BLOCKS) + 1).unwrap_or(usize::MAX);
-        let mut is_wanted = vec![false; self.0.len()];
+        let mut is_wanted = vec![false; self.groups.len()];
         let (likely, others) = if length == 0 { Default::default() } else { self.goals(now) };
         for (goal, is_likely) in likely.into_iter().map(|it| (it, true)).chain(others.into_iter().map(|it| (it, false)))
         {
             let following = empty[empty.partition_point(|index| *index < goal)..].iter().take(count);
             for &index in std::iter::once(&goal).chain(following) {
-                let track = &self.0[index];
+                let track = &self.groups[index];
                 let cost = if is_likely { track.cost(reach).min(reach) } else { track.cost(reach) };
                 if !is_wanted[index] && cost <= left {
                     (is_wanted[index], left) = (true, left - cost);
                 }
             }
         }
-        for (track, is_wanted) in self.0.iter_mut().zip(is_wanted) {
+        for (track, is_wanted) in self.groups.iter_mut().zip(is_wanted) {
             track.wanted = if is_wanted { reach } else { 0 };
             if track.wanted < track.reach {
                 track.surplus_since.get_or_insert(now);
@@ -129,27 +137,29 @@ impl Runway {
 
     /// The groups at which ext4 may begin a search: the likely ones, the most likely first, and the others.
     fn goals(&self, now: Instant) -> (Vec<usize>, Vec<usize>) {
-        let indexes = || 0..self.0.len();
-        let is_recent = |index: &usize| self.0[*index].allocated_at.is_some_and(|at| now - at < RECENT);
+        let indexes = || 0..self.groups.len();
+        let is_recent = |index: &usize| self.groups[*index].allocated_at.is_some_and(|at| now - at < RECENT);
         let mut likely = Vec::from_iter(indexes().filter(is_recent));
-        likely.sort_by_key(|index| Reverse((self.0[*index].allocated_at, *index)));
+        likely.sort_by_key(|index| Reverse((self.groups[*index].allocated_at, *index)));
         // The last allocations leave ext4's cursor in their groups, even if their files are deleted.
         let mut places = 0..;
-        likely.retain(|index| places.next() < Some(2) || !self.0[*index].group.is_empty());
+        likely.retain(|index| places.next() < Some(2) || !self.groups[*index].group.is_empty());
         // New files get the lowest free inodes.
         let first =
-            indexes().find(|index| self.0[*index].group.free_inodes > 0).unwrap_or(0) / FLEX_GROUPS * FLEX_GROUPS;
+            indexes().find(|index| self.groups[*index].group.free_inodes > 0).unwrap_or(0) / FLEX_GROUPS * FLEX_GROUPS;
         let at = likely.len().min(1);
         likely.splice(at..at, indexes().skip(first).take(2));
-        (likely, indexes().filter(|index| !self.0[*index].group.is_empty()).collect())
+        (likely, indexes().filter(|index| !self.groups[*index].group.is_empty()).collect())
     }
 
     /// Allocates what the plan has added.
     pub fn extend(&mut self, backing: &Backing, device: &File, image: &File) -> io::Result<()> {
-        for (index, track) in (0..).zip(&mut self.0) {
+        for (index, track) in (0..).zip(&mut self.groups) {
             if track.wanted > track.reach || track.wanted > 0 && track.has_changed {
-                let heads =
-                    backing.free_blocks(device, index, &track.group)?.into_iter().map(|it| split(it, track.wanted).0);
+                let heads = backing
+                    .free_blocks(device, index, &track.group)?
+                    .into_iter()
+                    .map(|it| head(&it, track.wanted, self.allows_for_skips));
                 backing.allocate_free(image, &track.group, heads)?;
                 (track.reach, track.has_changed) = (track.reach.max(track.wanted), false);
             }
@@ -158,7 +168,7 @@ impl Runway {
     }
 
     pub fn has_surplus(&self) -> bool {
-        self.0.iter().any(|track| track.surplus_since.is_some())
+        self.groups.iter().any(|track| track.surplus_since.is_some())
     }
 
     /// Removes the surplus of some groups from the record, and returns the blocks to trim.
@@ -171,13 +181,15 @@ impl Runway {
         let is_synced = !matches!(which, Surplus::Aged(_));
         let count = if is_synced { usize::MAX } else { TRIMS_MAX };
         let mut surplus = Vec::new();
-        for (index, track) in (0..).zip(&mut self.0).filter(|(_, track)| is_due(track)).take(count) {
+        for (index, track) in (0..).zip(&mut self.groups).filter(|(_, track)| is_due(track)).take(count) {
             track.wanted = if is_synced { 0 } else { track.wanted };
             if track.wanted == 0 {
                 surplus.push(index * GROUP_BLOCKS..(index + 1) * GROUP_BLOCKS);
             } else {
-                let tails =
-                    backing.free_blocks(device, index, &track.group)?.into_iter().map(|it| split(it, track.wanted).1);
+                let tails = backing
+                    .free_blocks(device, index, &track.group)?
+                    .into_iter()
+                    .map(|it| head(&it, track.wanted, true).end..it.end);
                 surplus.extend(tails.filter(|tail| !tail.is_empty()));
             }
             // Blocks that were freed in the last seconds need a second trim.
@@ -200,10 +212,15 @@ pub(super) enum Surplus {
     All,
 }
 
-/// The first `reach` blocks of an extent, and the others.
-fn split(extent: Range<u64>, reach: u64) -> (Range<u64>, Range<u64>) {
-    let middle = extent.end.min(extent.start + reach);
-    (extent.start..middle, middle..extent.end)
+/// The part of a free extent in which ext4 puts the next `reach` blocks.
+///
+/// It measures an extent in aligned chunks, and takes the smaller of the first two places at which a request fits. So it
+/// skips one chunk when a request would begin just before it, or when a smaller one follows.
+fn head(extent: &Range<u64>, reach: u64, allows_for_skips: bool) -> Range<u64> {
+    let (end, last_request) = (extent.start + reach, extent.start + reach + REQUEST_BLOCKS_MAX);
+    let may_skip =
+        last_request / CHUNK_BLOCKS > extent.start / CHUNK_BLOCKS || !extent.end.is_multiple_of(CHUNK_BLOCKS);
+    extent.start..extent.end.min(if allows_for_skips && may_skip { last_request + CHUNK_BLOCKS } else { end })
 }
 
 #[cfg(test)]
@@ -221,7 +238,11 @@ mod tests {
         let (mut runway, now) = (Runway::default(), Instant::now());
         [before, after].into_iter().for_each(|picture| runway.observe(groups(picture), now));
         runway.plan(length, budget, now);
-        runway.0.iter().map(|track| if track.wanted > 0 && track.group.free_blocks > 0 { '-' } else { ' ' }).collect()
+        runway
+            .groups
+            .iter()
+            .map(|track| if track.wanted > 0 && track.group.free_blocks > 0 { '-' } else { ' ' })
+            .collect()
     }
 
     #[test]
@@ -230,6 +251,13 @@ mod tests {
         assert_eq!(planned(picture, picture, GROUP_BLOCKS / 2, u64::MAX), "- ---    ---    ");
         assert_eq!(planned(picture, picture, 3 * GROUP_BLOCKS, u64::MAX), "- -----  -----  ");
         assert_eq!(planned(picture, picture, 0, u64::MAX).trim(), "");
+    }
+
+    #[test]
+    fn it_covers_the_chunk_after_the_one_that_ext4_skips() {
+        assert_eq!(head(&(5..GROUP_BLOCKS), 4096, true), 5..4101);
+        assert!(head(&(8182..GROUP_BLOCKS), 25, true).end >= 2 * CHUNK_BLOCKS + 25);
+        assert_eq!(head(&(0..CHUNK_BLOCKS + 30), 25, true).end, CHUNK_BLOCKS + 30);
     }
 
     #[test]
