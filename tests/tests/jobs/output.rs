@@ -57,6 +57,15 @@ fn fill_log(fixture: &Fixture) {
 }
 
 #[test]
+fn a_job_without_options_keeps_its_output_for_a_reader_that_has_yet_to_attach() {
+    let fixture = Fixture::new();
+    output(&fixture, "run --name writer -- true");
+    let paths = host::paths::StatePaths::new(fixture.lab.names().state("A")).job(&fixture.job("writer").id);
+    let definition = api::JobDefinition::read(&paths).unwrap().expect("a definition");
+    assert!(definition.first_reader.and_then(api::FirstReader::expected).is_some());
+}
+
+#[test]
 fn a_stalled_reader_gets_everything_after_migrations_and_a_crash_of_its_daemon() {
     let mut fixture = Fixture::new();
     let client = start_suspended(&fixture, BLOCKS, &["--rm"]);

@@ -37,7 +37,7 @@ impl DaemonRequest {
         if !definition.constraints.is_empty() {
             return DaemonRequest::Placement(PlacementRequest::Run(Box::new(definition)));
         }
-        if definition.service_option().is_some() || definition.tcp.is_some() {
+        if definition.service_option().is_some() || definition.tcp.is_some() || definition.first_reader.is_some() {
             return DaemonRequest::RunDefined(Box::new(definition));
         }
         let JobDefinition { request, storage, network, .. } = definition;
