@@ -195,12 +195,14 @@ fn a_removed_job_stays_down_after_a_restore_and_a_removal_needs_its_receipt() {
     fixture.lab.kill_daemon("A").unwrap();
     restore_store(&fixture, &backup);
     fixture.lab.restart_daemon("A").unwrap();
-    tests::cli::retry(&fixture, "A", "node forget B");
-    eventually(|| {
-        let listing = call(&fixture.lab.control("A"), &request::Jobs::new(true)).map_err(|error| error.to_string())?;
-        let is_stopped = matches!(&listing.jobs[..], [job] if job.service.stopped);
-        is_stopped.then_some(()).ok_or_else(|| format!("{listing:?}\n{}", fixture.state_logs()))
+    let log = fixture.lab.names().state("C").join("daemon.log");
+    wait_until("node C has applied its receipt", || {
+        std::fs::read_to_string(&log).unwrap().contains("repeated a command")
     });
+    // The job could now be restarted there, which forgetting its node does at once.
+    migd_on(&fixture, "A", "node label C role=db", 0);
+    assert_says(&tests::cli::retry(&fixture, "A", "node forget B"), &["lost"]);
+    assert_eq!(fixture.shims("C").len(), 0);
 }
 
 #[test]
