@@ -48,6 +48,12 @@ impl NodeRules {
         Ok(rules)
     }
 
+    /// These rules, as if they also filtered the directions that `other` does.
+    #[must_use]
+    pub fn with_directions_of(self, other: NodeRules) -> NodeRules {
+        NodeRules { incoming: self.incoming || other.incoming, outgoing: self.outgoing || other.outgoing, ..self }
+    }
+
     /// The description for the shims.
     pub fn filtering(self, key: ProbeKey) -> Filtering {
         Filtering { incoming: self.incoming, outgoing: self.outgoing, key }

@@ -187,9 +187,11 @@ fn iptables_applies_with_both_backends() {
         assert_open(&fixture, server.at(80), true);
         assert!(!is_open(&fixture, server.at(81), false)[0], "{command}");
         fixture.sh("A", &format!("{command} -F"));
-        wait_until("the probes end", || !fixture.sh("A", "nft list tables; ip link").contains("migcheck"));
         assert_open(&fixture, server.at(81), true);
+        wait_until("the job reaches the port again", || server.reaches(client, 9001));
     }
+    tests::cli::output(&fixture, "kill job");
+    wait_until("the probes' path is removed", || !fixture.sh("A", "ip link").contains("migcheck"));
 }
 
 #[test]

@@ -42,12 +42,14 @@ pub(super) struct InheritedFirewall {
     mode: Option<FirewallMode>,
     /// The rules as last read, while jobs inherit them.
     rules: Option<NodeRules>,
+    /// The rules that the path serves. It outlasts them, because a shim that still probes would take its absence for a drop.
+    served: NodeRules,
     path: ProbePath,
 }
 
 impl InheritedFirewall {
     pub(super) fn new(mode: Option<FirewallMode>) -> InheritedFirewall {
-        InheritedFirewall { mode, rules: None, path: ProbePath::default() }
+        InheritedFirewall { mode, rules: None, served: NodeRules::default(), path: ProbePath::default() }
     }
 
     /// Follows the node's rules, and returns their description for the shims. `key` is set while jobs inherit them, and
@@ -64,7 +66,8 @@ impl InheritedFirewall {
             Err(error) => tracing::warn!(%error, "can't read the node's firewall"),
         }
         let rules = *self.rules.get_or_insert_default();
-        if let Err(error) = self.path.apply(rules, key) {
+        self.served = rules.with_directions_of(self.served);
+        if let Err(error) = self.path.apply(self.served, key) {
             tracing::warn!(%error, "can't prepare the firewall probes; jobs admit only nodes, jobs and --allow clients");
         }
         rules.filtering(key)
@@ -77,7 +80,7 @@ impl InheritedFirewall {
 
     /// Undoes [`InheritedFirewall::apply`].
     pub(super) fn remove(&mut self, key: &mut Option<ProbeKey>) {
-        self.rules = None;
+        (self.rules, self.served) = (None, NodeRules::default());
         if let Some(Err(error)) = key.take().map(|key| self.path.apply(NodeRules::default(), key)) {
             tracing::warn!(%error, "can't remove the table and the interface of the firewall probes");
         }
