@@ -74,15 +74,16 @@ fn a_migration_of_an_earlier_release_loses_no_field() {
 
 #[test]
 fn the_pods_of_earlier_releases_keep_their_roles_in_each_phase() {
-    stored("migrations").for_each(check_roles);
+    // Release 0.5 binds the successor only after it has recorded the successor's UID.
+    stored("migrations").zip([Some(Observer), None]).for_each(|(all, successor)| check_roles(all, successor));
 }
 
-fn check_roles(all: BTreeMap<String, Recorded>) {
+fn check_roles(all: BTreeMap<String, Recorded>, successor: Option<crate::binding::Role>) {
     for (moment, phase, roles) in [
         ("bare Gated", Phase::Preparing, vec![Some(Holder), None]),
         ("bare Migrating", Phase::Migrating, vec![Some(Holder), Some(Observer)]),
         ("bare Switching", Phase::Switching, vec![Some(Observer), Some(Holder)]),
-        ("bare Replacing", Phase::Replacing, vec![Some(Holder), Some(Observer)]),
+        ("bare Replacing", Phase::Replacing, vec![Some(Holder), successor]),
         ("bare Finishing", Phase::Finishing, vec![Some(Observer), Some(Holder)]),
         ("bare Succeeded", Phase::Succeeded, vec![Some(Holder)]),
         ("pinned Aborting", Phase::Aborting, vec![Some(Holder), Some(Observer)]),
@@ -94,7 +95,11 @@ fn check_roles(all: BTreeMap<String, Recorded>) {
         for (pod, role) in pods.iter().zip(roles) {
             let (state, (own, continued)) = (pods::state(pod, Membership::This), pods::jobs(&pod.metadata));
             assert_eq!(binding.role(&state.uid), role, "{moment}");
-            assert_eq!((state.is_observer, state.is_gated), (role != Some(Holder), role.is_none()), "{moment}");
+            assert_eq!(
+                (state.is_observer, state.is_gated),
+                (role != Some(Holder), role.is_none() && moment == "bare Gated"),
+                "{moment}"
+            );
             assert_eq!(state.is_owned_by_migration, pod.metadata.name == status.clone_name, "{moment}");
             assert_eq!(continued.or(Some(&own)), status.job.as_ref(), "{moment}");
             assert_eq!(pod.labels().get(pods::MIGRATION_LABEL), migration.metadata.uid.as_ref(), "{moment}");
