@@ -215,7 +215,7 @@ impl Transfer {
     /// Whether both nodes have a regular file with the same content at this path.
     pub fn is_equal(&mut self, path: &Path) -> Result<bool> {
         let storage = Arc::clone(&self.storage);
-        Ok(self.unequal(None, &[bytes(path)], 1, |_| storage.digest(path))?.is_empty())
+        Ok(self.first_unequal(None, &[bytes(path)], |_| storage.digest(path))?.is_none())
     }
 
     /// Whether the directory `theirs` on the target has the same entries as `ours`, by [`Status::is_alike`]. The target
@@ -250,27 +250,23 @@ impl Transfer {
         Ok(false)
     }
 
-    /// The indexes of these files whose content differs, until `enough` are found. Both nodes read at the same time.
-    fn unequal(
+    /// The index of the first of these files whose content differs. Both nodes read at the same time.
+    fn first_unequal(
         &mut self,
         tree: Option<TreeId>,
         paths: &[ByteBuf],
-        enough: usize,
         digest: impl Fn(&[u8]) -> Result<Option<Digest>>,
-    ) -> Result<Vec<usize>> {
-        let mut found = Vec::new();
+    ) -> Result<Option<usize>> {
         for (number, batch) in paths.chunks(COMPARE_BATCH).enumerate() {
             self.connection.begin(&Request::Digests(tree, batch.to_vec()))?;
             let ours = batch.iter().map(|path| digest(path)).collect::<Result<Vec<_>>>();
             let Response::Digests(theirs) = self.connection.response()? else { return Err(StorageError::unexpected()) };
-            let differs = |(index, ours): &(usize, Option<Digest>)| ours.is_none() || theirs.get(*index) != Some(ours);
-            found
-                .extend(ours?.into_iter().enumerate().filter(differs).map(|(index, _)| number * COMPARE_BATCH + index));
-            if found.len() >= enough {
-                break;
+            let differs = |(index, ours): (usize, &Option<Digest>)| ours.is_none() || theirs.get(index) != Some(ours);
+            if let Some(index) = ours?.iter().enumerate().position(differs) {
+                return Ok(Some(number * COMPARE_BATCH + index));
             }
         }
-        Ok(found)
+        Ok(None)
     }
 }
 
@@ -498,8 +494,8 @@ impl Transfer {
         }
         // A file that the job has removed meanwhile is not equal.
         let digest = |path: &[u8]| Ok(root.folder.file(path, false).and_then(|file| Digest::of_file(&file)).ok());
-        let unequal = self.unequal(Some(id), &compared, 1, digest)?;
-        Ok(unequal.first().map(|index| Conflict::ForeignData(root.shown(&compared[*index]))))
+        let unequal = self.first_unequal(Some(id), &compared, digest)?;
+        Ok(unequal.map(|index| Conflict::ForeignData(root.shown(&compared[index]))))
     }
 }
 

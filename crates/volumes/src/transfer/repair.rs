@@ -3,7 +3,7 @@
 //! A file is saved unless the source has one with its content. It goes to `ID.rescued/TIME` among the node's volumes,
 //! where `TIME` is that of the copy's mark, so that repeating a repair saves nothing twice. migd never deletes these files.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use serde_bytes::ByteBuf;
 
 use super::conflict::Conflict;
-use super::protocol::TreeId;
-use super::{Transfer, stash};
+use super::protocol::{Request, Response, TreeId};
+use super::{COMPARE_BATCH, Transfer, stash};
 use crate::content::Digest;
-use crate::error::{At, Result, is_gone};
+use crate::error::{At, Result, StorageError, is_gone};
 use crate::root::Root;
 use crate::scan::Item;
 use crate::storage::{Storage, create_private_dir};
@@ -43,21 +43,25 @@ impl Transfer {
             return Ok(Err(conflict));
         }
         let changed = Vec::from_iter(changed.iter().filter(|item| item.status.holds_data()));
-        let files = || ours.iter().filter(|item| !changed.is_empty() && item.status.holds_data());
-        let by_path = HashMap::<_, _>::from_iter(files().map(|it| ((&it.path, it.status.size), &it.path[..])));
-        let by_version =
-            HashMap::<_, _>::from_iter(files().map(|it| ((it.status.modified, it.status.size), &it.path[..])));
-        let (mut unique, mut twins) = (Vec::new(), HashMap::new());
-        for Item { path, status } in changed {
-            match by_path.get(&(path, status.size)).or(by_version.get(&(status.modified, status.size))) {
-                Some(twin) => drop(twins.insert(&path[..], *twin)),
-                None => unique.push(ByteBuf::from(path.clone())),
-            }
+        // A renamed file keeps its mtime, which files that were written together share.
+        let places = HashSet::<_>::from_iter(changed.iter().map(|it| (&it.path, it.status.size)));
+        let versions = HashSet::<_>::from_iter(changed.iter().map(|it| (it.status.modified, it.status.size)));
+        let may_be_twin = |Item { path, status }: &&Item| {
+            status.holds_data()
+                && (places.contains(&(path, status.size)) || versions.contains(&(status.modified, status.size)))
+        };
+        let digest = |item: &Item| root.folder.file(&item.path, false).and_then(|it| Digest::of_file(&it)).ok();
+        let known = HashSet::<_>::from_iter(ours.iter().filter(may_be_twin).filter_map(digest));
+        let mut unique = Vec::new();
+        for batch in changed.chunks(COMPARE_BATCH) {
+            let paths = Vec::from_iter(batch.iter().map(|item| ByteBuf::from(item.path.clone())));
+            let theirs = match self.connection.call(&Request::Digests(Some(id), paths.clone()))? {
+                Response::Digests(theirs) if theirs.len() == paths.len() => theirs,
+                _ => return Err(StorageError::unexpected()),
+            };
+            let is_unique = |(_, digest): &(_, Option<Digest>)| digest.is_none_or(|it| !known.contains(&it));
+            unique.extend(paths.into_iter().zip(theirs).filter(is_unique).map(|(path, _)| path));
         }
-        let compared = Vec::from_iter(twins.keys().map(|path| ByteBuf::from(*path)));
-        let digest = |path: &[u8]| Ok(root.folder.file(twins[path], false).and_then(|it| Digest::of_file(&it)).ok());
-        let unequal = self.unequal(Some(id), &compared, usize::MAX, digest)?;
-        unique.extend(unequal.into_iter().map(|index| compared[index].clone()));
         Ok(Ok(unique))
     }
 }
