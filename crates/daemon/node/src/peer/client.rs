@@ -183,7 +183,8 @@ impl Peers {
     /// As [`Peers::connect`].
     #[boxed]
     pub async fn greet(&self, peer: SocketAddr, jobs: Vec<ForeignJob>) -> Result<PeerConnection, PeerError> {
-        self.shake_hands(self.await_turn(peer).await?, peer, jobs).await
+        let _turn = self.await_turn(peer).await?;
+        self.shake_hands(peer, jobs).await
     }
 
     /// Takes a connection from the pool, or opens one. In a burst of requests, most get one that another has returned.
@@ -191,10 +192,10 @@ impl Peers {
         if let Some(connection) = self.take_idle(peer) {
             return Ok(connection);
         }
-        let turn = self.await_turn(peer).await?;
+        let _turn = self.await_turn(peer).await?;
         match self.take_idle(peer) {
             Some(connection) => Ok(connection),
-            None => self.shake_hands(turn, peer, Vec::new()).await,
+            None => self.shake_hands(peer, Vec::new()).await,
         }
     }
 
@@ -205,13 +206,9 @@ impl Peers {
         turn.ok().and_then(Result::ok).ok_or_else(|| no_greeting(peer))
     }
 
+    /// The caller holds a [turn](Peers::await_turn).
     #[boxed]
-    async fn shake_hands(
-        &self,
-        _turn: OwnedSemaphorePermit,
-        peer: SocketAddr,
-        jobs: Vec<ForeignJob>,
-    ) -> Result<PeerConnection, PeerError> {
+    async fn shake_hands(&self, peer: SocketAddr, jobs: Vec<ForeignJob>) -> Result<PeerConnection, PeerError> {
         let unreachable = |reason: String| PeerError::Unreachable { peer, reason };
         let greet = async {
             let mut stream = self.open(peer).await?;
