@@ -44,7 +44,7 @@ fn a_receipt_repeats_its_removal_in_an_older_backup() {
         &format!("{} cluster restore {backup} --state {}", tests::fixture::binary().display(), state.display()),
     );
     tests::stored::start(&mut fixture, "A");
-    stored_cluster::wait_for_job(&fixture, "removed", |job| job.is_null() || job["stopped"] == true);
+    stored_cluster::wait_for_job(&fixture, "removed", Value::is_null);
     assert_says(&migd(&fixture, "ps --all", 0), &["lost"]);
 }
 
