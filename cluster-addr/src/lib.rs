@@ -44,17 +44,12 @@
 
 pub mod allocator;
 pub mod cluster;
-#[doc(hidden)]
-mod compat;
 pub mod membership;
 pub mod records;
 pub mod store;
 pub mod volumes;
 
 pub use cluster::{AddressChoice, Cluster, ClusterError, NewJob, Transfer};
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::*;
 pub use records::{BlockRecord, ClusterRecord, DrainMark, JobId, JobRecord, MarkedNode, NodeRecord, Owner, Prefix};
 pub use store::embedded::Embedded;
 #[cfg(feature = "etcd")]

@@ -4,9 +4,3 @@
 //! (one per job), which are separate crates.
 
 pub mod cli;
-#[doc(hidden)]
-mod compat;
-
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::*;

@@ -56,8 +56,6 @@
 //! * [`hash`]: the keyed hashes for sequence numbers, ports and SYN cookies.
 
 mod budget;
-#[doc(hidden)]
-mod compat;
 mod config;
 mod fragments;
 mod hash;
@@ -87,10 +85,6 @@ pub use stack::{
     SocketCopy, Stack, StackImage,
 };
 pub use time::Instant;
-
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::*;
 
 /// Runs the example in the README as a doctest.
 #[cfg(doctest)]

@@ -74,18 +74,6 @@ pub fn go_udp(fixture: &Fixture) -> String {
     static_go(fixture, "udp", UDP_GO)
 }
 
-#[doc(hidden)]
-#[deprecated(note = "use `go_echo`")]
-pub fn static_go_echo(fixture: &Fixture) -> Option<String> {
-    Some(go_echo(fixture))
-}
-
-#[doc(hidden)]
-#[deprecated(note = "use `go_udp`")]
-pub fn static_go_udp(fixture: &Fixture) -> Option<String> {
-    Some(go_udp(fixture))
-}
-
 fn static_go(fixture: &Fixture, name: &str, text: &str) -> String {
     let (source, program) = (fixture.path(&format!("{name}.go")), fixture.path(&format!("{name}-go")));
     std::fs::write(&source, text).expect("the test's directory");

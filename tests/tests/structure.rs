@@ -2,7 +2,7 @@
 //!
 //! The modules of a crate don't import each other in a cycle, so that each can be understood from its dependencies.
 //! Between top-level modules, an import counts for all files below them, and also through a parent's re-export.
-//! Imports between a module and its own descendants are allowed. Tests and `compat` modules are not checked.
+//! Imports between a module and its own descendants are allowed. Tests are not checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -30,7 +30,7 @@ fn modules(directory: &Path, at: &Module, found: &mut BTreeMap<Module, PathBuf>)
         let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
         let mut module = at.clone();
         let is_for_tests = parent.contains(&format!("#[cfg(test)]\nmod {name};"));
-        if is_for_tests || ["compat", "tests", "main"].contains(&name.as_str()) {
+        if is_for_tests || ["tests", "main"].contains(&name.as_str()) {
             continue;
         }
         if path.is_dir() {

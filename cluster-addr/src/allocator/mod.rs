@@ -22,10 +22,6 @@ use ipnet::IpNet;
 
 use crate::store::Revision;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::in_allocator::*;
-
 /// How long a released address isn't reassigned: 2 MSL (4 minutes), plus one minute for delayed packets.
 pub const QUARANTINE: Duration = Duration::from_secs(5 * 60);
 

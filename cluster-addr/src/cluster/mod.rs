@@ -46,9 +46,6 @@ use crate::{
     store::{ClusterStore, Expect, Outcome, Revision, StoreError, Transaction, Versioned, Watch},
 };
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::in_cluster::*;
 pub use blocks::NodeRemoval;
 pub use companion::{Companion, JobChange};
 pub use jobs::{AddressChoice, NewJob, Transfer};

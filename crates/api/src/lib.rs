@@ -24,8 +24,6 @@
 //! | `requests` | each [`request`] to a daemon or a shim, its wire format, and the [`Client`] |
 
 mod cluster;
-#[doc(hidden)]
-mod compat;
 mod jobs;
 mod migration;
 mod net;
@@ -70,9 +68,6 @@ pub use cluster::events::{Event, EventBatch, EventCursor, EventQuery};
 pub use cluster::membership::{Expelled, MembershipRequest, NewToken, Secured, TokenView};
 pub use cluster::placement::{BEST_NODE, DisplacedJob, PlacementRequest};
 pub use cluster::redundancy::{SinglePoint, StoreTakeover};
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::*;
 pub use jobs::checkpoint::{CheckpointBegun, CheckpointSummary, RestoreBegun, RestoreRequest, RestoreSummary};
 pub use jobs::container::{ContainerFile, ContainerOptions, ImageRef, ImageRequest};
 pub use jobs::definition::JobDefinition;

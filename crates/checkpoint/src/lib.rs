@@ -1,7 +1,6 @@
 //! Checkpoint and restore of a process tree, with live pre-copy of its memory.
 //!
-//! The lower layers are internal crates in this directory. Each uses only those below it, and `layers` re-exports their
-//! public items.
+//! The lower layers are the sibling crates. Each uses only those below it.
 //!
 //! | crate | content |
 //! | --- | --- |
@@ -28,11 +27,8 @@
 //! A ptrace tracer is a thread, so every call on a [`Source`] or [`Target`], including its drop, must come from the
 //! thread that created it. No other code in the calling process may reap children with `waitpid(-1)`.
 
-#[doc(hidden)]
-mod compat;
 pub mod files;
 mod image_extension;
-mod layers;
 pub mod obstacles;
 mod pause_heap;
 pub mod preflight;
@@ -57,6 +53,7 @@ pub use checkpoint_model::obstacles::move_obstacle::MoveObstacle;
 pub use checkpoint_sandbox::container::files::StartFiles;
 pub use checkpoint_sandbox::container::hub::DIRECTORY as CONTAINERS_DIRECTORY;
 pub use checkpoint_sandbox::container::root::{ContainerRoot, Layers};
+pub use checkpoint_sandbox::init;
 pub use checkpoint_sandbox::mounts::{COVER_DIRECTORY, Mount, TmpfsSettings, mount_ext4};
 pub use checkpoint_sandbox::name_server::NameServer;
 pub use checkpoint_sandbox::sandbox::auxiliary::Auxiliary;
@@ -66,11 +63,7 @@ pub use checkpoint_sandbox::sandbox::versions::{NewVersion, Version, Versions};
 pub use checkpoint_sandbox::sandbox::{Event, Sandbox, SandboxSpec};
 pub use checkpoint_sandbox::threads::security_labels::distinct_label;
 pub use checkpoint_sandbox::view::libraries::Library;
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::*;
 pub use files::lock::FileLock;
-pub use layers::*;
 pub use preflight::machine::Machine;
 pub use preflight::mismatch::Mismatch;
 pub use preflight::offer::Offer;

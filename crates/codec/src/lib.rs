@@ -21,21 +21,14 @@
 //!
 //! Not supported, because no image needs them: 128-bit integers, and untagged or internally tagged enums.
 
-#[doc(hidden)]
-mod compat;
 mod decode;
 mod encode;
 mod failure;
 mod marker;
-mod unknown_fields;
 
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
-
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::*;
 
 /// The first bytes of a packed image. The last one is the format version.
 const MAGIC: [u8; 4] = [marker::NEVER, b'M', b'I', 1];

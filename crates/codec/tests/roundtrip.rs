@@ -111,19 +111,6 @@ proptest! {
     }
 
     #[test]
-    #[allow(deprecated)]
-    fn plain_message_pack_round_trips(value in everything()) {
-        let bytes = rmp_serde::to_vec_named(&value).expect("encodes");
-        prop_assert_eq!(&codec::plain::from_slice::<Everything>(&bytes).expect("decodes"), &value);
-        let mut readable = Vec::new();
-        let mut serializer = rmp_serde::Serializer::new(&mut readable).with_struct_map().with_human_readable();
-        value.serialize(&mut serializer).expect("encodes");
-        prop_assert_eq!(codec::plain::from_readable_slice::<Everything>(&readable).expect("decodes"), value);
-        prop_assert!(codec::plain::from_slice::<Everything>(&bytes[..bytes.len() / 2]).is_err());
-        prop_assert_eq!(codec::plain::from_slice::<Everything>(&[&bytes[..], &[0]].concat()), Err(Error::Trailing(1)));
-    }
-
-    #[test]
     fn damaged_images_do_not_panic(
         value in everything(), at in any::<prop::sample::Index>(), byte: u8, cut in any::<prop::sample::Index>()
     ) {

@@ -33,8 +33,6 @@
 //! * The daemon can rebuild all of its state from the state directory and the cluster store.
 //! * A job's owner changes only by a compare-and-swap in the cluster store.
 
-#[doc(hidden)]
-mod compat;
 pub mod configuration;
 pub mod doctor;
 mod logging;
@@ -45,9 +43,6 @@ mod startup;
 #[cfg(test)]
 mod tests;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::*;
 pub use configuration::args::{Args, PEER_PORT, host_name};
 pub use configuration::limits::LimitArgs;
 pub use configuration::{Configuration, write_bootstrap_file};

@@ -16,8 +16,6 @@
 //! - [`units`]: parses sizes.
 
 pub mod cgroups;
-#[doc(hidden)]
-mod compat;
 mod cpu_baseline;
 pub mod durable;
 pub mod firewall;

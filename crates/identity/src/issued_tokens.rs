@@ -9,9 +9,6 @@ use serde::{Deserialize, Serialize};
 use crate::credentials::{CredentialsError, Fingerprint, write_private};
 use crate::token::{Token, Verifier};
 
-#[doc(hidden)]
-pub use crate::compat::in_issued_tokens::*;
-
 /// The file's name, in the `identity` subdirectory of a state directory.
 pub const FILE: &str = "tokens.json";
 /// How long an expired token stays on record, so that using it is reported as "expired" rather than "unknown".

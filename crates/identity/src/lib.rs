@@ -15,14 +15,9 @@ pub mod link;
 pub mod request;
 pub mod token;
 
-#[doc(hidden)]
-mod compat;
 mod expiry;
 mod provider;
 mod verifier;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::*;
 pub use credentials::{Credentials, CredentialsError, Expelled, Fingerprint, Subject};
 pub use link::{Link, LinkEnd, LinkKey};

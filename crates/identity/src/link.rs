@@ -27,9 +27,6 @@ use webpki::KeyUsage;
 use crate::provider::provider;
 use crate::verifier::{PeerVerifier, Verifier};
 
-#[doc(hidden)]
-pub use crate::compat::in_link::*;
-
 /// The label for the TLS key exporter.
 const LABEL: &[u8] = b"EXPORTER-migd-link";
 /// The PKCS #8 header that precedes the 32 bytes of an Ed25519 key (RFC 8410, section 7).

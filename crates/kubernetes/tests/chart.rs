@@ -128,17 +128,3 @@ mod rendered {
         }
     }
 }
-
-#[allow(deprecated, unused_imports)]
-mod names_0_4 {
-    use migd_kubernetes::agent::{Options, probe, run, uninstall};
-    use migd_kubernetes::binding::{
-        Binding, FINISHED_ANNOTATION, JOB_ANNOTATION, OBSERVER_ANNOTATION, POD_LABEL, Role, creator_of, describe,
-        job_name,
-    };
-    use migd_kubernetes::controller::{Options as _, run as _};
-    use migd_kubernetes::hooks::{Action, Moment, PROGRAM, decode, encode};
-    use migd_kubernetes::paths::{CNI_PROGRAM, HOME, NodeSettings, RUN, SHIM_PROGRAM, policies, services};
-    use migd_kubernetes::runtime::{cni, shim};
-    use migd_kubernetes::{CSI_DRIVER, RUNTIME_CLASS};
-}

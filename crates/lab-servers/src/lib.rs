@@ -1,8 +1,6 @@
 //! The servers that the benchmarks measure. They are a separate crate so that they can be fully optimized even where
 //! `lab` is not: much of smoltcp is generic and is compiled with its caller.
 
-#[doc(hidden)]
-mod compat;
 pub mod echo;
 pub mod memory;
 pub mod peer;

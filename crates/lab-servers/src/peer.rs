@@ -15,10 +15,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::{RECEIVE_CLOSELY, TELL};
-
 /// Mode: send continuously.
 pub const SEND: u8 = b's';
 /// Mode: receive.

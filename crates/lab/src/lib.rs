@@ -14,8 +14,6 @@ mod cgroups;
 mod cleanup;
 mod cloud;
 mod commands;
-#[doc(hidden)]
-mod compat;
 pub mod demo;
 mod disks;
 mod etcd;
@@ -49,9 +47,6 @@ use resources::Allotment;
 
 pub use cleanup::{Leftovers, down, remove_abandoned, unique_name};
 pub use commands::{Args, StoreBackend, main};
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::*;
 pub use disks::{Disks, Storage};
 pub use host::lab_paths::{LabNames, state_directory};
 pub use jobs::{Moved, require};

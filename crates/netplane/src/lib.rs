@@ -44,8 +44,6 @@
 mod bridge;
 mod capture;
 mod clock;
-#[doc(hidden)]
-mod compat;
 mod config;
 mod cpus;
 mod device;
@@ -96,7 +94,3 @@ pub use port_forward::ForwardError;
 pub use queues::QueueBatch;
 pub use resolver::{DnsQuery, RESOLVER};
 pub use workers::ThreadSetting;
-
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::*;

@@ -11,8 +11,6 @@
 //! | [`tunnel`] | the VXLAN tunnel to nodes on other links |
 
 pub mod bypass;
-#[doc(hidden)]
-mod compat;
 pub mod gateway;
 pub mod inheritance;
 pub mod links;

@@ -32,12 +32,6 @@ pub use crate::bypass::{ANNOUNCED_METRIC, OWN_METRIC, PROXY_METRIC, REMOTE_METRI
 use crate::node_settings::{Firewall, set};
 use crate::tunnel;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::{
-    CARRIED_METRIC, FOLLOW_METRIC, carry_to, follow, follow_to, hush, is_of_job, stop_carrying, unfollow,
-};
-
 /// Queue length of the TUN device, which buffers packets while the job is paused. Peers retransmit any overflow.
 const QUEUE_PACKETS: u32 = 5000;
 /// The name prefix of jobs' TUN devices.

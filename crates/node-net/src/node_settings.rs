@@ -15,10 +15,6 @@ use std::{fmt, fs, io};
 
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::make;
-
 /// Whether a node's firewall sees the packets of its jobs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

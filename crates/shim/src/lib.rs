@@ -34,8 +34,6 @@ pub use node_net::links;
 mod attachment;
 mod channels;
 mod commands;
-#[doc(hidden)]
-mod compat;
 mod containers;
 mod control;
 mod daemon;

@@ -37,12 +37,7 @@ pub mod socket;
 pub mod syscall_counter;
 
 mod btf;
-#[doc(hidden)]
-mod compat;
 mod errno;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::*;
 pub use libc;
 pub use nix::unistd::Pid;

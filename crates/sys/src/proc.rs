@@ -13,9 +13,6 @@ use std::time::Duration;
 
 use crate::Pid;
 
-#[doc(hidden)]
-pub use crate::compat::in_proc::*;
-
 /// A proc mount.
 #[derive(Debug)]
 pub struct Proc {

@@ -29,8 +29,6 @@ mod backing;
 mod baseline;
 mod birth_times;
 mod by_inode;
-#[doc(hidden)]
-mod compat;
 mod content;
 mod disk;
 mod error;

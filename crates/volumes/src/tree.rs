@@ -18,10 +18,6 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::Folder;
-
 /// The extended attribute that identifies a copy ([`crate::Mark`]). It is never copied.
 pub const MARK: &str = "trusted.migd.copy";
 /// The prefix of the [`random_name`] of a [staged](is_staged) file.

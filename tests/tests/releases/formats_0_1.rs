@@ -9,9 +9,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use api::{Exit, JobListing, JobView, request};
-use checkpoint::descriptors::image::{Kind, OpenFile};
-use checkpoint::image::ProcessState;
 use checkpoint::{ExternalKey, Layout, Preview, TreeImage};
+use checkpoint_model::image::ProcessState;
+use checkpoint_model::image::descriptors::{Kind, OpenFile};
 use cluster_addr::records::{self, AddressRecord, ReservationRecord};
 use cluster_addr::{BlockRecord, ClusterRecord, ClusterStore, Embedded, JobRecord, NodeRecord};
 use handoff::frame::{HEADER_LEN, Header, MAGIC};

@@ -509,22 +509,3 @@ impl FilePlan {
         self.covered.iter().any(|directory| path.starts_with(&directory.0))
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    #[allow(deprecated)]
-    fn events_with_and_without_obstacles_decode_as_each_other() {
-        use crate::{MoveEvent, MoveOutcome};
-
-        let obstacle = Obstacle::new("no_space", "the disk is full").remedy("free space".to_owned());
-        let typed = serde_json::to_vec(&MigrationEvent::Done(MigrationOutcome::refused(vec![obstacle]))).unwrap();
-        let reasons = vec!["the disk is full; remedy: free space".to_owned()];
-        let released = MoveEvent::Done(MoveOutcome::Refused { reasons: reasons.clone() });
-        assert_eq!(serde_json::from_slice::<MoveEvent>(&typed).unwrap(), released);
-        let untyped = MigrationEvent::Done(MigrationOutcome::Refused { reasons, obstacles: Vec::new() });
-        assert_eq!(serde_json::from_slice::<MigrationEvent>(&serde_json::to_vec(&released).unwrap()).unwrap(), untyped);
-    }
-}

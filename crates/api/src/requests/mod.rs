@@ -4,5 +4,6 @@ pub(crate) mod client;
 pub(crate) mod daemon;
 pub(crate) mod encoding;
 pub mod port_forward;
+mod previous_forms;
 pub mod request;
 pub(crate) mod shim;

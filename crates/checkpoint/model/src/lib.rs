@@ -15,7 +15,6 @@
 #![allow(missing_docs, reason = "items are public only for the other layers of `checkpoint`")]
 
 pub mod clocks;
-mod compat;
 pub mod deadline;
 pub mod error;
 pub mod exit_status;

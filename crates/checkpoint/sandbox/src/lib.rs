@@ -29,7 +29,6 @@
 #![allow(missing_docs, reason = "items are public only for the other layers of `checkpoint`")]
 
 mod attachments;
-mod compat;
 pub mod container;
 pub mod enter;
 mod failure;

@@ -5,8 +5,8 @@ mod support;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use checkpoint::descriptors::image::Kind;
 use checkpoint::{External, ExternalKey, FdKind};
+use checkpoint_model::image::descriptors::Kind;
 use support::{Directory, Program, Tree};
 
 #[test]

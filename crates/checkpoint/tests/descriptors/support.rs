@@ -7,9 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use checkpoint::descriptors::image::{Kind, OpenFile, TreeDescriptors};
-use checkpoint::descriptors::{self, Job, Process, Restorer, SyscallInjector};
 use checkpoint::{External, ExternalKey, Layout, MoveObstacle};
+use checkpoint_descriptors as descriptors;
+use checkpoint_descriptors::Restorer;
+use checkpoint_descriptors::job::{Job, Process, SyscallInjector};
+use checkpoint_model::image::descriptors::{Kind, OpenFile, TreeDescriptors};
 use sys::Pid;
 use sys::inject::{Region, Results, SyscallBatch};
 use sys::ptrace::{Seized, Stopped};
@@ -234,12 +236,12 @@ pub fn assert_alike(one: &TreeDescriptors, other: &TreeDescriptors) {
     }
     let pipes = |image: &TreeDescriptors| {
         let pipes = image.pipes.iter().cloned();
-        pipes.map(|pipe| checkpoint::descriptors::image::PipeImage { inode: 0, ..pipe }).collect::<Vec<_>>()
+        pipes.map(|pipe| checkpoint_model::image::descriptors::PipeImage { inode: 0, ..pipe }).collect::<Vec<_>>()
     };
     assert_eq!(pipes(one), pipes(other));
     let sockets = |image: &TreeDescriptors| {
         let sockets = image.sockets.iter().cloned();
-        let plain = |mut socket: checkpoint::descriptors::image::UnixImage| {
+        let plain = |mut socket: checkpoint_model::image::descriptors::UnixImage| {
             socket.inode = 0;
             // The process that connected is the test now.
             socket.peer_credentials = socket.peer_credentials.map(|(uid, gid, _)| (uid, gid, None));

@@ -2,7 +2,8 @@
 
 use std::io;
 
-use checkpoint::memory::{Layout, MemoryChunk, MemorySink};
+use checkpoint_memory::sink::{MemoryChunk, MemorySink};
+use checkpoint_model::image::layout::Layout;
 use sys::libc::{self, MAP_PRIVATE};
 
 use super::puppet::{Migration, PAGE};

@@ -14,10 +14,10 @@ use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use checkpoint::memory::{
-    Budget, Layout, MemoryChunk, MemorySink, Next, ObjectKind, Policy, Reason, StopProcess, Stubs, TrackedProcess,
-    Tracker, obstacles,
-};
+use checkpoint_memory::sink::{MemoryChunk, MemorySink};
+use checkpoint_memory::{Budget, Next, Policy, Reason, StopProcess, Stubs, Tracker, obstacles};
+use checkpoint_model::image::layout::{Layout, ObjectKind};
+use checkpoint_model::job::TrackedProcess;
 use support::{Group, Scratch, Target, difference, inject, new_tracker};
 use sys::memory::uffd;
 

@@ -4,7 +4,10 @@ use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use checkpoint::memory::{Layout, MemoryChunk, MemorySink, RoundStats, Sample, TrackedProcess, Tracker};
+use checkpoint_memory::Tracker;
+use checkpoint_memory::sink::{MemoryChunk, MemorySink, RoundStats, Sample};
+use checkpoint_model::image::layout::Layout;
+use checkpoint_model::job::TrackedProcess;
 use sys::libc;
 
 use super::support::{Scratch, Target, inject, new_tracker};

@@ -6,7 +6,10 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use checkpoint::memory::{Backing, Layout, MemoryChunk, MemorySink, OBJECT_BASE, TrackedProcess, Tracker, Untracked};
+use checkpoint_memory::Tracker;
+use checkpoint_memory::sink::{MemoryChunk, MemorySink, Untracked};
+use checkpoint_model::image::layout::{Backing, Layout, OBJECT_BASE};
+use checkpoint_model::job::TrackedProcess;
 use sys::libc::{self, MAP_SHARED};
 use sys::memory::memfd::SharedMapping;
 use sys::memory::vm;

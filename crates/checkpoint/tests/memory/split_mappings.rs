@@ -2,7 +2,7 @@
 
 use std::os::fd::AsRawFd;
 
-use checkpoint::memory::{Argument, Batch, Call, Stubs};
+use checkpoint_memory::{Argument, Batch, Call, Stubs};
 use sys::libc::{
     self, MAP_ANONYMOUS, MAP_FIXED, MAP_NORESERVE, MAP_PRIVATE, MAP_SHARED, MREMAP_MAYMOVE, PROT_NONE, PROT_READ,
 };

@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use checkpoint::memory::{Argument, Batch, Filler, Layout, MemoryChunk, MemorySink, StopProcess, Stubs, Tracker};
+use checkpoint_memory::sink::{MemoryChunk, MemorySink};
+use checkpoint_memory::{Argument, Batch, Filler, StopProcess, Stubs, Tracker};
+use checkpoint_model::image::layout::Layout;
 use sys::Pid;
 use sys::memory::vm::{self, DetailedMapping, Memory, Remote};
 

@@ -1,7 +1,7 @@
 //! The socket pairs that stubs create during pre-copy never show in the restored job.
 
-use checkpoint::descriptors::Preview;
 use checkpoint::{ClockOffsets, ExternalKey, Sandbox, SandboxSpec, Source, Target};
+use checkpoint_descriptors::Preview;
 use libtest_mimic::Trial;
 
 use crate::ensure;

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
 
-use checkpoint::descriptors::Preview;
 use checkpoint::{ExternalKey, Sandbox, SandboxSpec, Source, Target};
+use checkpoint_descriptors::Preview;
 use libtest_mimic::Trial;
 use sys::Pid;
 

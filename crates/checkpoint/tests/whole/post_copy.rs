@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use checkpoint::postcopy::{PageStore, Pager, Priority, Progress};
 use checkpoint::{Event, Sandbox, SandboxSpec, Source, Target};
+use checkpoint_memory::postcopy::{PageStore, Pager, Priority, Progress};
 use libtest_mimic::Trial;
 
 use crate::ensure;

@@ -232,7 +232,7 @@ impl Job {
         let spec = SandboxSpec { clock_offsets: Some(ClockOffsets::default()), ..Default::default() };
         let mut next = (self.create)(spec)?;
         // An offer with a newer image version is rejected before anything is sent.
-        let later = Offer { image_version: checkpoint::image::VERSION + 1, ..offer.clone() };
+        let later = Offer { image_version: checkpoint_model::image::VERSION + 1, ..offer.clone() };
         let refused = Target::create(&mut next, &later).err().ok_or("the offer was accepted")?.to_string();
         assert!(refused.contains("upgrade migd here"), "{refused}");
         let mut target = Target::create(&mut next, &offer)?;

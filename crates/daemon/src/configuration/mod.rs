@@ -23,9 +23,6 @@ pub use errors::{InvalidSetting, NetworkNotReady};
 use file::Setting;
 pub use late_network::expand_when_online;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::choose;
 use crate::{BOOTSTRAP_FILE, ClusterFile};
 
 /// The configuration file of the packaged service.

@@ -29,9 +29,6 @@ use crate::expiry::validity;
 use crate::provider::provider;
 use crate::verifier::{PeerVerifier, Verifier};
 
-#[doc(hidden)]
-pub use crate::compat::in_credentials::*;
-
 /// Holds the node's key, its certificate and the CA certificate, in this order. A single file can be replaced
 /// atomically.
 const FILE: &str = "node.pem";

@@ -35,10 +35,6 @@ use sys::net::netlink::{Link, Netlink};
 use crate::metrics::forwarding;
 pub use crate::metrics::{ANNOUNCED_METRIC, OWN_METRIC, PROXY_METRIC, REMOTE_METRIC};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::{CARRIED_METRIC, FOLLOW_METRIC};
-
 /// The tc filter priority of the programs. An administrator's filters with a lower number run first and can drop
 /// packets.
 pub const PRIORITY: u16 = 7070;

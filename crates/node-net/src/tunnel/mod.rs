@@ -18,10 +18,6 @@ use sys::net::netlink::{Chain, Hook, Hop, Link, Netlink, Rule, Vxlan};
 
 use crate::node_settings::set;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::{ethernet_of, keep, packet_max};
-
 /// The device's name. Firewall rules for `mig*` match it as well as jobs' devices.
 pub const DEVICE: &str = "migtunnel";
 

@@ -36,7 +36,7 @@ pub struct Features {
 impl Features {
     /// The features of this release.
     pub fn supported() -> Features {
-        let post_copy = checkpoint::postcopy::is_supported();
+        let post_copy = checkpoint_memory::postcopy::is_supported();
         Features {
             page_batches: true,
             takes_packets: true,

@@ -17,9 +17,6 @@ use nix::mount::MsFlags;
 
 use crate::errno::{check, owned};
 
-#[doc(hidden)]
-pub use crate::compat::in_namespaces::*;
-
 bitflags::bitflags! {
     /// Kinds of namespaces (unshare(2)).
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,8 +18,6 @@ use crate::Pid;
 use crate::errno::{check, owned};
 
 pub use self::kill_timer::KillTimer;
-#[doc(hidden)]
-pub use crate::compat::in_process::*;
 
 /// Reads a clock, in nanoseconds; 0 if the clock doesn't exist.
 pub fn clock_ns(clock: libc::clockid_t) -> i64 {

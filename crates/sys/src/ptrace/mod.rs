@@ -28,9 +28,6 @@ pub use seized::{Progress, Repair, Seized, back_off, detach_pending};
 pub(crate) use stopped::Call;
 pub use stopped::{RseqConfiguration, Stopped, Waiting};
 
-#[doc(hidden)]
-pub use crate::compat::in_ptrace::*;
-
 const PTRACE_EVENT_STOP: i32 = 128;
 /// The signal number of a [`Waiting`] thread's stops at the entry and exit of its call (`PTRACE_O_TRACESYSGOOD`).
 const CALL_STOP: i32 = libc::SIGTRAP | 0x80;

@@ -9,10 +9,6 @@ use rustix::fs::{FileType, Stat};
 
 use crate::tree::{DirHandle, MARK, join};
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::{Standing, standing};
-
 /// The ownership of a volume, relative to one job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ownership {

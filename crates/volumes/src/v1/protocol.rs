@@ -8,10 +8,6 @@ use serde_bytes::ByteBuf;
 
 use crate::tree::Entry;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::Answer;
-
 /// Longest message, in bytes: the hashes of a file of 4 TB.
 const MAX_MESSAGE_BYTES: usize = 1 << 30;
 

@@ -9,7 +9,7 @@
 use std::io;
 
 use checkpoint::MemoryChunk;
-use checkpoint::memory::Span;
+use checkpoint_model::ranges::Span;
 use handoff::frame::MAX_CHUNK;
 
 const ENTRY_BYTES: usize = 16;

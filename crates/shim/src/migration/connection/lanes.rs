@@ -12,7 +12,8 @@ use std::time::Duration;
 use std::{io, thread};
 
 use checkpoint::MemoryChunk;
-use checkpoint::memory::{Placement, Span, UnreadBatch};
+use checkpoint_memory::{Placement, UnreadBatch};
+use checkpoint_model::ranges::Span;
 use crossbeam::channel::{self, Receiver, RecvTimeoutError, SendTimeoutError, Sender};
 use handoff::message::Message;
 use handoff::{Limits, Timer};

@@ -3,7 +3,8 @@
 use std::io;
 use std::thread;
 
-use checkpoint::memory::{Placement, Span, SpanSet};
+use checkpoint_memory::Placement;
+use checkpoint_model::ranges::{Span, SpanSet};
 use crossbeam::channel::{self, Receiver, Sender};
 use handoff::message::Message;
 

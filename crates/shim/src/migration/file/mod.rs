@@ -13,7 +13,3 @@ pub use atomic_rename::AtomicRename;
 pub use format::{Description, FileError, Reader, VolumeWriter, Writer};
 pub use restore::{RestoreOutcome, restore};
 pub use save::{SaveOptions, SavedCheckpoint, save, save_amended};
-
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::{Played, Recorded, Recording, play, record};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use api::{ApiError, Channel, ErrorKind, Obstacle};
-use checkpoint::postcopy::{Pager, Priority, Progress};
+use checkpoint_memory::postcopy::{Pager, Priority, Progress};
 use handoff::message::Claim;
 use parking_lot::{Mutex, MutexGuard};
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use api::{Channel, PostCopySummary};
-use checkpoint::postcopy::PageStore;
+use checkpoint_memory::postcopy::PageStore;
 use identity::LinkEnd;
 
 use super::wire::{Connection, Request};

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use checkpoint::postcopy::Priority;
+use checkpoint_memory::postcopy::Priority;
 
 /// The bounds of the number of open requests. They must fit into the socket buffers, because the source reads none while
 /// it is blocked on a response.

@@ -12,7 +12,7 @@ use std::net::TcpStream;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use checkpoint::postcopy::PageRequest;
+use checkpoint_memory::postcopy::PageRequest;
 use identity::Link;
 
 const REQUEST_BYTES: usize = 32;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use api::{DowntimeCause, MigrationLimits};
 use checkpoint::RoundStats;
-use checkpoint::memory::{Budget, Next, Policy};
+use checkpoint_memory::{Budget, Next, Policy};
 
 use super::breakdown::Breakdown;
 use super::shape::Path;
@@ -125,7 +125,7 @@ impl Convergence {
         // writes as fast as it is copied would seem to halve forever.
         let before = if self.fallback.is_some() { round.sent.min(self.latest.dirty) } else { round.sent };
         let best_moment = self.record(round);
-        let is_spent = best_moment == Next::Freeze(checkpoint::memory::Reason::BudgetSpent);
+        let is_spent = best_moment == Next::Freeze(checkpoint_memory::Reason::BudgetSpent);
         let transfer = self.transfer_time();
         let awaits_sockets = self.awaits_sockets(round.sockets) && !is_spent;
         let rest = round.fixed + self.socket_time();

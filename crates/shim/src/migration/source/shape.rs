@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use api::{DowntimeCause, TcpEngine};
 use checkpoint::Offer;
-use checkpoint::memory::Untracked;
 use checkpoint::source::Census;
+use checkpoint_memory::sink::Untracked;
 
 use super::breakdown::Breakdown;
 use super::pace::Pace;

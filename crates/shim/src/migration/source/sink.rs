@@ -3,8 +3,8 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use checkpoint::memory::UnreadBatch;
 use checkpoint::{MemoryChunk, MemorySink};
+use checkpoint_memory::UnreadBatch;
 use handoff::message::Message;
 
 use super::Driver;

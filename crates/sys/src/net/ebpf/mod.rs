@@ -21,10 +21,6 @@ pub use self::object::{Address, Loader, Object};
 pub use self::program::{Attached, Classifier, Filter, Link, run_on_frame, tcx_programs};
 pub(crate) use self::program::{Program, Tracepoint};
 pub use self::shared::Shared;
-#[doc(hidden)]
-pub use crate::compat::assembler::{
-    Arithmetic, Assembler, Condition, Helper, Jump, Operand, Register, SharedWords, Size, SkbField, Width,
-};
 
 /// `MIGD_MARK` of packet.h.
 pub(crate) const MARK: i32 = 0x6d69_6764;

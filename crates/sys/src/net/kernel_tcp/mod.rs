@@ -28,8 +28,6 @@ use crate::net::ebpf::kernel_memory::KernelMemory;
 pub use self::iterators::SocketDescriptor;
 pub use self::loopback::{Handshake, Injector, Loopback};
 pub use self::record::{Record, Role, SocketAddress, Variables};
-#[doc(hidden)]
-pub use crate::compat::assembler::complete_handshake;
 
 /// Checks that this kernel's TCP sockets can migrate.
 ///
