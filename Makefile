@@ -127,7 +127,7 @@ lint: quick-lint rustdoc ## Check formatting, links, the benchmark page, Clippy,
 fmt: ## Format the source
 	$(CARGO) fmt --all
 
-bpf: ## Compile the eBPF programs in crates/*/bpf into their checked-in objects
+bpf: ## Compile the eBPF programs in crates/*/*/bpf into their checked-in objects
 	.ci/bpf build
 
 reference: ## Regenerate the command and configuration reference from the source

@@ -1,6 +1,7 @@
 """Sets of tests, in a form that both runners understand."""
 
 import argparse
+import tomllib
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -69,8 +70,9 @@ class Selection(NamedTuple):
 
 def binaries_with_module(module: str) -> list[str]:
     """A binary of the system tests is named after its directory, and that of a crate after the crate."""
-    mains = [main for at in ("tests/tests/*", "*/tests", "crates/*/tests") for main in ROOT.glob(f"{at}/main.rs")]
-    names = {main: main.parts[-3] if main.parts[-2] == "tests" else main.parts[-2] for main in mains}
+    names = {main: main.parent.name for main in ROOT.glob("tests/tests/*/main.rs")}
+    for main in (main for at in ("*", "crates/*/*") for main in ROOT.glob(f"{at}/tests/main.rs")):
+        names[main] = tomllib.loads((main.parents[1] / "Cargo.toml").read_text())["package"]["name"]
     if (ROOT / "tests/tests" / module).is_dir():
         return []
     return [name for main, name in names.items() if f"mod {module};" in main.read_text()]

@@ -15,7 +15,8 @@ const LAYERED_CRATES: [&str; 2] = ["sys", "netplane"];
 fn crates() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
     let list = |directory: PathBuf| fs::read_dir(directory).expect("the workspace can be listed");
-    let entries = ["", "crates", "crates/checkpoint", "crates/daemon"].into_iter().flat_map(|it| list(root.join(it)));
+    let groups = list(root.join("crates")).map(|entry| entry.expect("an entry").path());
+    let entries = [root.to_owned(), root.join("crates")].into_iter().chain(groups).flat_map(list);
     let sources = entries.map(|entry| entry.expect("an entry").path().join("src"));
     sources.filter(|source| source.join("lib.rs").exists()).collect()
 }
@@ -229,7 +230,7 @@ fn sibling_directories_form_no_import_cycle() {
 /// In a crate with several subsystems, the table in `lib.rs` lists them from the top. Cargo orders the crates.
 #[test]
 fn the_subsystems_of_the_daemon_use_only_lower_layers() {
-    for path in ["daemon/src", "daemon/migration/src", "daemon/cluster/src", "daemon/node/src"] {
+    for path in ["daemon/server/src", "daemon/migration/src", "daemon/cluster/src", "daemon/node/src"] {
         assert_layered(&crates().into_iter().find(|source| source.ends_with(path)).expect("a crate of the daemon"));
     }
 }
