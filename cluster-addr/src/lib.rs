@@ -42,6 +42,8 @@
 //!   has expired. So a crash loses nothing, and a lease can be revoked at any time. Quarantine runs on the lease
 //!   holder's monotonic clock, and restarts with the daemon. Only the owner or an operator removes a job's record.
 
+#![warn(missing_docs)]
+
 pub mod allocator;
 pub mod cluster;
 pub mod membership;

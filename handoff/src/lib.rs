@@ -43,6 +43,8 @@
 //!   it. The source sends it only while it may abort freely or after winning the fence. The receiver may therefore act
 //!   on it at once: a source that is waiting for its fence resumes the job.
 
+#![warn(missing_docs)]
+
 pub mod frame;
 pub mod message;
 pub mod source;

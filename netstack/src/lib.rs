@@ -55,6 +55,8 @@
 //! * [`budget`]: the limit on the memory of all connections.
 //! * [`hash`]: the keyed hashes for sequence numbers, ports and SYN cookies.
 
+#![warn(missing_docs)]
+
 mod budget;
 mod config;
 mod fragments;

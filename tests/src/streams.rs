@@ -55,7 +55,6 @@ impl Pace {
 
 /// One connection. Each side shuts its direction down as soon as it has written its part of the content.
 #[derive(Debug, Clone, Default)]
-#[allow(missing_docs)]
 pub struct Transfer {
     pub download: Range<usize>,
     pub upload: Range<usize>,

@@ -33,7 +33,6 @@ pub mod paths;
 mod pod_settings;
 mod quantity;
 pub mod runtime;
-#[doc(hidden)]
 pub mod self_test;
 mod startup_probes;
 

@@ -35,7 +35,6 @@ pub(crate) fn claim_target(name: &str) -> String {
 /// What the agent tells the shim and the CNI plug-in about their node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct NodeSettings {
     /// The control socket of the node's daemon.
     pub socket: PathBuf,

@@ -172,7 +172,6 @@ impl Server {
             }
             AnyShimRequest::General(ShimRequest::Encrypted { keys, nodes, request }) => (*request, keys, nodes),
             AnyShimRequest::General(request) => (request, Vec::new(), Vec::new()),
-            _ => return Err(io::ErrorKind::Unsupported.into()),
         };
         let (mut keys, mut nodes) = (keys.into_iter(), nodes.into_iter());
         let mut link = || self.link(&mut connection, keys.next().flatten(), nodes.next().flatten());
@@ -214,9 +213,11 @@ impl Server {
                 .await
             }
             ShimRequest::MoveOutWithFiles { target, epoch, files } => {
-                let mut plan = FilePlan::default();
-                plan.copied = files.into_iter().map(|path| std::path::PathBuf::from(path).into()).collect();
-                plan.has_last_round = true;
+                let mut plan = FilePlan {
+                    copied: files.into_iter().map(|path| std::path::PathBuf::from(path).into()).collect(),
+                    has_last_round: true,
+                    ..Default::default()
+                };
                 let stream = link();
                 self.move_out(
                     connection,
@@ -296,7 +297,6 @@ impl Server {
                 self.shared.channels.add(channel, LinkEnd::new(socket, key));
                 Ok(())
             }
-            _ => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 

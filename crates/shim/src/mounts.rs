@@ -31,7 +31,6 @@ pub fn list(file: &StorageFile, container: Option<&str>) -> anyhow::Result<Vec<M
                 (settings.no_exec, settings.suid) = (tmpfs.no_exec, tmpfs.suid);
                 Mount::tmpfs(target).configure(settings)
             }
-            other => anyhow::bail!("can't mount {other:?} on {target}"),
         };
         Ok(if *read_only { mount.read_only() } else { mount })
     };

@@ -45,7 +45,7 @@ pub async fn serve(
     mut connection: Connection,
     request: PauseRequest,
 ) -> io::Result<()> {
-    let PauseRequest::Pause { timeout_ms } = request else { return Err(io::ErrorKind::Unsupported.into()) };
+    let PauseRequest::Pause { timeout_ms } = request;
     let ((replies, mut replied), (resume, resumed)) = (unbounded_channel(), mpsc::channel());
     let pause = Pause { timeout: Duration::from_millis(timeout_ms), replies, resumed };
     if shared.status().state == ShimState::Running {

@@ -12,7 +12,6 @@ use crate::wire::micros;
 /// A request about balancing. Any node serves it for the whole cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum BalanceRequest {
     /// Replaces the cluster's setting. Reply: `()`.
     Set(BalanceSetting),
@@ -40,7 +39,6 @@ pub enum BalanceRequest {
 /// Whether a cluster balances itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum BalanceMode {
     /// The nodes migrate jobs.
     On,
@@ -55,7 +53,6 @@ pub enum BalanceMode {
 /// The balancing setting of a cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct BalanceSetting {
     /// Whether it is on.
     pub mode: BalanceMode,
@@ -68,7 +65,6 @@ pub struct BalanceSetting {
 /// The state of balancing in a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct BalanceReport {
     /// The setting that applies.
     #[serde(flatten)]
@@ -82,7 +78,6 @@ pub struct BalanceReport {
 /// The state of one node's balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct NodeBalance {
     /// The node's name.
     pub name: String,
@@ -103,7 +98,6 @@ pub struct NodeBalance {
 /// A balancer's decision to migrate a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct BalanceDecision {
     /// When it was made, in milliseconds since the Unix epoch.
     pub time_ms: u64,
@@ -134,7 +128,6 @@ pub struct BalanceDecision {
 /// What has become of a [`BalanceDecision`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum DecisionState {
     /// It belongs to a dry run.
     #[default]
@@ -150,7 +143,6 @@ pub enum DecisionState {
 /// A job that should leave its node but stays.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct StayingJob {
     /// The job's name.
     pub job: String,

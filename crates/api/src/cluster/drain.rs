@@ -110,7 +110,6 @@ pub enum DrainEvent {
 /// A [`DrainEvent`] with additional fields. Each decodes as the other, so the releases remain compatible.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum DrainProgress {
     /// See [`DrainEvent::Job`].
     Job {
@@ -128,7 +127,6 @@ pub enum DrainProgress {
 /// Requests about the jobs and volumes that remain on a node after its running jobs have left.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum IdleRequest {
     /// Lists those of the node with this name, with their planned targets. Reply: `Vec<IdleItem>`.
     Plan(String),
@@ -168,7 +166,6 @@ pub enum IdleRequest {
 /// A job that doesn't run, with its volumes, or a volume that no job of its node has.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct IdleItem {
     /// The ID of the job, or else of the volume.
     pub id: String,

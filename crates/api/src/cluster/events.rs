@@ -10,7 +10,6 @@ use crate::process::job::unix_ms;
 /// Something that happened in the cluster. Types and actions are text, so that every release can pass on new ones.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Event {
     /// The time by the reporting node's clock, in milliseconds since the Unix epoch.
     pub time_ms: u64,
@@ -72,7 +71,6 @@ impl Event {
 /// How far a node's events have been read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct EventCursor {
     /// Identifies the daemon's process.
     pub run: u64,
@@ -85,7 +83,6 @@ pub struct EventCursor {
 /// Selects the events to stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct EventQuery {
     /// The time of the earliest event; `None` selects only future events.
     pub since_ms: Option<u64>,
@@ -98,7 +95,6 @@ pub struct EventQuery {
 /// An item of the stream that follows [`crate::DaemonRequest::Events`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct EventBatch {
     /// The events, the oldest first.
     pub events: Vec<Event>,

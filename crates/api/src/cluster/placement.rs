@@ -11,7 +11,6 @@ pub const BEST_NODE: &str = "best";
 /// A request about the placement of jobs, or of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum PlacementRequest {
     /// [`DaemonRequest::Run`](crate::DaemonRequest::Run) for a job with constraints, which an older daemon would
     /// ignore.
@@ -51,7 +50,6 @@ pub enum PlacementRequest {
 
 /// A job that a drain has moved away from a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DisplacedJob {
     /// Its ID.
     pub id: String,

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 /// Something that the cluster loses, or can't work without, when one node fails.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SinglePoint {
     /// `store`, `ca_key` or `volume`.
     pub kind: String,
@@ -29,7 +28,6 @@ impl SinglePoint {
 
 /// Response to [`crate::PlacementRequest::TakeOverStore`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct StoreTakeover {
     /// The node that serves the store now.
     pub node: String,

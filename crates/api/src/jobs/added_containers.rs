@@ -36,7 +36,6 @@ pub fn split_path(path: &str) -> (Option<&str>, &str) {
 
 /// A container of a job other than its first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct AddedContainer {
     /// Its name in the job.
     pub name: String,
@@ -56,7 +55,6 @@ impl AddedContainer {
 /// What to do with one container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ContainerAction {
     /// Starts it, unless it runs.
     Start,
@@ -73,7 +71,6 @@ pub enum ContainerAction {
 /// A request to a shim. `name` is that of an added container, or `None` for the first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ContainerRequest {
     /// Carries out the shim's part of an action. The job's files describe the container. Reply: `()`.
     Container {
@@ -100,7 +97,6 @@ pub enum ContainerRequest {
 /// The state of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ContainerState {
     /// It has not been started in the job's latest run.
     #[default]
@@ -123,7 +119,6 @@ impl ContainerState {
 /// A container in listings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ContainerStatus {
     /// Its name in the job.
     pub name: String,

@@ -27,7 +27,6 @@ const EVENT: u8 = b'e';
 /// An operation with a tar stream. Jobs and volumes are given as on the command line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ArchiveRequest {
     /// Sends volumes as of one point in time.
     Export {
@@ -90,7 +89,6 @@ pub enum ArchiveRequest {
 /// A message from the daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ArchiveEvent {
     /// The daemon waits for the client's data.
     Ready,
@@ -114,7 +112,6 @@ pub enum ArchiveEvent {
 /// The result of an [`ArchiveRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ArchiveOutcome {
     /// The node that has the files.
     pub node: String,

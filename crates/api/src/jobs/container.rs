@@ -11,7 +11,6 @@ use crate::process::isolation::{Capabilities, names_only};
 
 /// The image of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ImageRef {
     /// The digest of its configuration, which determines all its content.
     pub id: String,
@@ -41,7 +40,6 @@ impl fmt::Display for ImageRef {
 /// both, again for each new image.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ContainerOptions {
     /// Replaces the entry point, and drops the image's command.
     pub entrypoint: Option<Vec<String>>,
@@ -123,7 +121,6 @@ impl fmt::Debug for ContainerOptions {
 
 /// A copy of a file, such as a program's configuration. Its content may be secret.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ContainerFile {
     /// Its absolute path in the container.
     pub path: String,
@@ -139,7 +136,6 @@ pub struct ContainerFile {
 /// Requests about the images of the node that receives them. The replies' types are those of the crate `images`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ImageRequest {
     /// Reply: `Vec<ImageInfo>`.
     List,

@@ -25,7 +25,6 @@ const LABEL_BYTES_MAX: usize = 4096;
 
 /// How to start a job. It includes the values of the environment, so only root may read it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct JobDefinition {
     /// The command, environment, user and limits.
     pub request: RunRequest,

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 /// How a job is stopped and restarted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Lifecycle {
     /// The signal that asks the job to exit.
     pub stop_signal: i32,
@@ -46,7 +45,6 @@ impl Lifecycle {
 /// serialized as the value of `--restart`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-#[non_exhaustive]
 pub enum RestartPolicy {
     /// Never.
     #[default]
@@ -123,7 +121,6 @@ impl From<RestartPolicy> for String {
 /// An operation on a job. The reply to each is a [`LifecycleReport`](crate::LifecycleReport).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum LifecycleRequest {
     /// Terminates the job, and replies once its name is free. Its addresses stay reserved.
     Stop(StopOptions),
@@ -176,7 +173,6 @@ pub enum LifecycleRequest {
 
 /// A compare-and-swap of a job's labels. Labels that it doesn't name stay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Relabeling {
     /// The labels that the job must have. Otherwise the request fails with [`crate::ErrorKind::Conflict`].
     pub expected: BTreeMap<String, String>,
@@ -194,7 +190,6 @@ impl Relabeling {
 /// The substitutes that one start may use for the volumes whose current copies are unavailable.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Recovery {
     /// A stale copy of at most this age.
     pub allow_stale_ms: Option<u64>,
@@ -205,7 +200,6 @@ pub struct Recovery {
 /// Overrides of a job's [`Lifecycle`] for one stop.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct StopOptions {
     /// See [`Lifecycle::stop_signal`].
     pub signal: Option<i32>,
@@ -216,7 +210,6 @@ pub struct StopOptions {
 /// Changes to a job. `None` keeps a setting, and 0 removes a limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct JobUpdate {
     /// See [`Limits::memory_bytes`].
     pub memory_bytes: Option<u64>,
@@ -243,7 +236,6 @@ impl JobUpdate {
 /// Changes to a job's constraints. Removals apply first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ConstraintUpdate {
     /// The labels to require, each in place of a required one with its key.
     pub require: Vec<Label>,

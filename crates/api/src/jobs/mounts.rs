@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 /// A file or directory that stays on its node, its *origin*. On other nodes the job has a private copy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Bind {
     /// Identifies this mount of this job, and so its copies. It is empty before the first start.
     pub id: String,
@@ -73,7 +72,6 @@ impl fmt::Display for Bind {
 
 /// A second mount of one of the job's volumes, or of a file or directory in it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Alias {
     /// The target of the volume's first mount.
     pub of: String,
@@ -91,7 +89,6 @@ impl Alias {
 /// The options of a tmpfs, in the syntax of mount(8).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct TmpfsOptions {
     /// Its size; by default half of the node's memory.
     pub size_bytes: Option<u64>,
@@ -160,7 +157,6 @@ impl fmt::Display for TmpfsOptions {
 /// A request to a shim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum MountRequest {
     /// Mounts each [`Bind`] again whose source in `storage.json` is no longer what the job sees. Reply: `()`.
     Rebind,

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 /// A second copy of a job's volumes and image, on another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Standby {
     /// The node; `None` lets the job's node choose. While the job runs on this node, another one is chosen too.
     pub node: Option<String>,
@@ -36,7 +35,6 @@ impl Default for Standby {
 /// The value of `--standby`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum StandbyChoice {
     /// No standby copy.
     None,
@@ -64,7 +62,6 @@ impl FromStr for StandbyChoice {
 /// The value of `--failover`: what restarts a job whose node is down.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Failover {
     /// `migd node forget`.
     #[default]
@@ -101,7 +98,6 @@ impl fmt::Display for Failover {
 /// Changes to a job's standby copy and failover. `None` keeps a setting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct StandbyUpdate {
     /// See [`Standby::node`].
     pub node: Option<StandbyChoice>,
@@ -123,7 +119,6 @@ impl StandbyUpdate {
 /// The state of a running job's standby copy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct StandbyStatus {
     /// The node, once one is chosen.
     pub node: Option<String>,

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 /// Response to [`crate::DaemonRequest::Stats`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ClusterStats {
     /// All nodes, by name.
     pub nodes: Vec<NodeStats>,
@@ -19,7 +18,6 @@ pub struct ClusterStats {
 /// The load of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct NodeStats {
     /// The node's name.
     pub name: String,
@@ -41,7 +39,6 @@ impl NodeStats {
 /// A request to a shim. An older shim responds by closing the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum UsageRequest {
     /// See [`JobStats::socket_memory_bytes`]. Reply: `u64`.
     SocketMemory,
@@ -50,7 +47,6 @@ pub enum UsageRequest {
 /// The load of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct JobStats {
     /// The job's full ID.
     pub id: String,

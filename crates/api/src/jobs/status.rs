@@ -133,7 +133,6 @@ impl JobView {
 /// The status of a job beyond its [`JobView`]. A node of an earlier release reports the defaults.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ServiceStatus {
     /// When the job is restarted.
     pub restart_policy: RestartPolicy,
@@ -181,7 +180,6 @@ pub struct ServiceStatus {
 /// The problems of a running job's storage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct StorageHealth {
     /// Whether a disk with the node's state directory or its managed volumes is full.
     pub disk_full: bool,
@@ -202,7 +200,6 @@ impl StorageHealth {
 
 /// A [`JobView`] or [`JobInspection`] with the job's [`ServiceStatus`]. It and `T` decode as each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct JobEntry<T = JobView> {
     /// The fields that every release reports.
     #[serde(flatten)]
@@ -235,7 +232,6 @@ impl<T> std::ops::Deref for JobEntry<T> {
 
 /// Response to [`crate::DaemonRequest::Jobs`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct JobListing {
     /// The jobs of the cluster.
     pub jobs: Vec<JobEntry>,
@@ -248,7 +244,6 @@ pub struct JobListing {
 
 /// Response to [`crate::DaemonRequest::Lifecycle`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LifecycleReport {
     /// The job after the operation.
     pub job: JobEntry,

@@ -12,7 +12,6 @@ use crate::jobs::mounts::{Alias, Bind, TmpfsOptions};
 /// The storage that a job is to start with.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct StorageRequest {
     /// Its volumes and private directories.
     pub mounts: Vec<Mount<RequestedSource>>,
@@ -41,7 +40,6 @@ pub struct StorageRequest {
 
 /// A mount in a job's mount namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Mount<S> {
     /// The thing to mount.
     pub source: S,
@@ -84,7 +82,6 @@ impl<S> Mount<S> {
 /// The source of a mount, as a user names it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum RequestedSource {
     /// A directory or file of the node, by its absolute path. The daemon decides whether it is a volume or a [`Bind`].
     Directory(String),
@@ -110,7 +107,6 @@ pub enum RequestedSource {
 /// The storage configuration of a job, which migrates with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct JobStorage {
     /// Its volumes and private directories.
     pub mounts: Vec<Mount<Source>>,
@@ -220,7 +216,6 @@ impl JobStorage {
 /// The source of a running job's mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Source {
     /// A volume.
     Volume(VolumeRecord),
@@ -238,7 +233,6 @@ pub enum Source {
 /// `storage.json` in a job's directory. A job without one has no storage of its own.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct StorageFile {
     /// The storage configuration, used by the daemon.
     pub storage: JobStorage,
@@ -278,7 +272,6 @@ impl StorageFile {
 /// The source of a mount on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum NodeSource {
     /// A directory or file.
     Bind(PathBuf),
@@ -295,7 +288,6 @@ pub enum NodeSource {
 /// The state of a job's files at a checkpoint. A restore requires the same state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct StorageSnapshot {
     /// The job's storage.
     pub storage: JobStorage,
@@ -319,7 +311,6 @@ pub struct StorageSnapshot {
 
 /// Those parts of a file's identity that a job depends on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct FileIdentity {
     /// The index of the job's mount that has the file.
     pub mount: Option<usize>,
@@ -343,7 +334,6 @@ impl FileIdentity {
 /// The managed volume that is to replace a directory of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct VolumeConversion {
     /// The directory, as the job sees it.
     pub directory: String,
@@ -356,7 +346,6 @@ pub struct VolumeConversion {
 /// Requests about volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum VolumeRequest {
     /// Lists volumes. Reply: [`VolumeList`].
     List {
@@ -404,7 +393,6 @@ pub enum VolumeRequest {
 
 /// Volumes with their copies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct VolumeList {
     /// The volumes.
     pub volumes: Vec<VolumeView>,
@@ -414,7 +402,6 @@ pub struct VolumeList {
 
 /// A volume in listings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct VolumeView {
     /// Its name, or its path.
     pub name: String,
@@ -444,7 +431,6 @@ pub struct VolumeView {
 
 /// A copy of a volume on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct CopyView {
     /// The node.
     pub node: String,
@@ -475,7 +461,6 @@ impl CopyView {
 /// The state of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum CopyStatus {
     /// The copy that jobs use.
     Current,

@@ -23,7 +23,6 @@ const CHANGE_FILE: &str = "upgrade.json";
 /// A request to a shim, as the first frame on a connection to `shim.sock`. An older shim closes the connection.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum UpgradeRequest {
     /// Begins an upgrade. Reply: [`UpgradeStatus`]. After an error the job is unchanged.
     BeginUpgrade(Box<UpgradeOptions>),
@@ -34,7 +33,6 @@ pub enum UpgradeRequest {
 /// The differences between a job's new version and its old one.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct VersionChange {
     /// The new program and its arguments.
     pub argv: Option<Vec<String>>,
@@ -49,7 +47,6 @@ pub struct VersionChange {
 
 /// The new version of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ContainerVersion {
     /// Its definition.
     pub definition: JobDefinition,
@@ -143,7 +140,6 @@ impl std::fmt::Debug for VersionChange {
 /// The parameters of an upgrade.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct UpgradeOptions {
     /// The new version.
     pub change: VersionChange,
@@ -185,7 +181,6 @@ impl UpgradeOptions {
 
 /// Response to [`crate::DaemonRequest::Upgrade`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct UpgradeBegun {
     /// The job's name.
     pub job: String,
@@ -207,7 +202,6 @@ impl UpgradeBegun {
 /// A stage of an upgrade.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum UpgradeStage {
     /// The new version runs, and isn't ready yet.
     #[default]
@@ -229,7 +223,6 @@ pub enum UpgradeStage {
 /// The progress and outcome of an upgrade.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct UpgradeStatus {
     /// The time at which the upgrade began, in milliseconds since the Unix epoch.
     pub begun_ms: u64,

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// The work that takes the largest part of a pause. It is displayed as a noun phrase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum DowntimeCause {
     /// Copying the pages that were dirtied since the last round.
     DirtyMemory,

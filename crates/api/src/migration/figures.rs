@@ -11,7 +11,6 @@ use crate::wire::micros;
 
 /// The measured properties of the connection between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LinkQuality {
     /// Its throughput.
     pub bytes_per_second: u64,
@@ -30,7 +29,6 @@ impl LinkQuality {
 /// The expected course of a migration, from a dry run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Prediction {
     /// The duration of the whole migration.
     #[serde(rename = "duration_us", with = "micros")]
@@ -56,7 +54,6 @@ pub struct Prediction {
 /// The current rates of a migration, as far as they are known.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Rates {
     /// The rate at which data is sent.
     pub bytes_per_second: Option<u64>,
@@ -71,7 +68,6 @@ pub struct Rates {
 
 /// A [`MoveSummary`] with additional fields. Each decodes as the other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct MigrationSummary {
     /// The fields that every release reports.
     #[serde(flatten)]
@@ -111,7 +107,6 @@ impl DerefMut for MigrationSummary {
 /// Statistics of the phase in which a job ran on the target while pages were still on the source.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct PostCopySummary {
     /// Bytes sent in this phase.
     pub bytes: u64,

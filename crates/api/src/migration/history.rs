@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// Who or what started a migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
-#[non_exhaustive]
 pub enum Initiator {
     /// `migd drain`.
     Drain,
@@ -55,7 +54,6 @@ impl Initiator {
 /// How a migration ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum RecordedOutcome {
     /// It has not ended yet.
     InProgress,
@@ -96,7 +94,6 @@ impl fmt::Display for RecordedOutcome {
 /// One migration in the history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct MigrationRecord {
     /// Identifies the migration.
     pub id: String,
@@ -133,7 +130,6 @@ pub struct MigrationRecord {
 /// Selects records of the history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct HistoryQuery {
     /// A job's name, ID or ID prefix.
     pub job: Option<String>,
@@ -146,7 +142,6 @@ pub struct HistoryQuery {
 /// Response to [`crate::DaemonRequest::History`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct MigrationHistory {
     /// The records, the oldest first.
     pub migrations: Vec<MigrationRecord>,

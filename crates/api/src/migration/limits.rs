@@ -10,7 +10,6 @@ use crate::wire::micros;
 /// The limits that a shim applies to a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct MigrationLimits {
     /// The migration is aborted rather than pause the job for longer than this.
     #[serde(rename = "max_downtime_us", with = "micros::optional")]
@@ -53,7 +52,6 @@ impl Default for MigrationLimits {
 /// The [`MigrationLimits`] that a command or a configuration sets. `None` selects the default, and zero lifts a limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct RequestedLimits {
     /// See [`MigrationLimits::max_downtime`].
     #[serde(rename = "max_downtime_us", with = "micros::optional")]

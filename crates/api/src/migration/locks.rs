@@ -6,7 +6,6 @@ use super::{FilePath, FilePlan, Obstacle};
 
 /// A file on which a job holds locks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LockedFile {
     /// Its path in the job.
     pub path: FilePath,
@@ -31,7 +30,6 @@ pub enum LockMode {
 /// The processes that could take a lock while the job doesn't hold it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum LockExposure {
     /// None, provided that the source delays those that open the file.
     Private,

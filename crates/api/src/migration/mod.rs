@@ -24,7 +24,6 @@ use crate::wire::reply::ApiError;
 /// The options of a migration. `ship`, `volumes`, `close_sockets` and `tcp` become part of the job's record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct MigrationOptions {
     /// Whether the job's sockets migrate with it.
     pub sockets: SocketPlacement,
@@ -73,7 +72,6 @@ impl MigrationOptions {
 /// Each layer has its own enum of obstacles; this is their common form in messages. Programs must branch on the fields,
 /// never on the text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Obstacle {
     /// Its kind, as a stable name in snake case.
     pub code: String,
@@ -151,7 +149,6 @@ pub fn are_transient(obstacles: &[Obstacle]) -> bool {
 /// An event during a migration. Earlier releases omit and ignore the optional fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum MigrationEvent {
     /// The migration is in progress.
     Progress {
@@ -207,7 +204,6 @@ impl MigrationEvent {
 /// The outcome of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum MigrationOutcome {
     /// The job runs on the target.
     Moved(Box<MigrationSummary>),
@@ -255,7 +251,6 @@ impl MigrationOutcome {
 /// The result of a migration's dry run on both nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct MigrationCheck {
     /// The job's name.
     pub job: String,
@@ -277,7 +272,6 @@ pub struct MigrationCheck {
 
 /// An absolute path, which need not be UTF-8.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub struct FilePath(pub PathBuf);
 
 impl From<PathBuf> for FilePath {
@@ -308,7 +302,6 @@ impl<'de> Deserialize<'de> for FilePath {
 
 /// A file on the node that a job depends on.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct HeldFile {
     /// Its path as the job sees it.
     pub path: FilePath,
@@ -326,7 +319,6 @@ impl HeldFile {
 /// How a job uses a file. Later variants place stricter requirements on the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Usage {
     /// A directory in which the restore creates something.
     Parent,
@@ -361,7 +353,6 @@ pub enum Usage {
 /// The purpose of an additional connection between the two shims of a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Channel {
     /// Memory that is copied in parallel with the migration's own connection.
     Bulk,
@@ -372,7 +363,6 @@ pub enum Channel {
 /// Requests to a shim about its job's migration. An older shim responds by closing the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum DepartureRequest {
     /// Describes the running job. Only the plan's `covered` and `close_sockets` are used. Reply: [`Survey`].
     Survey(FilePlan),
@@ -418,7 +408,6 @@ pub enum DepartureRequest {
 /// A shim's description of its running job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Survey {
     /// The obstacles that apply to every target.
     pub obstacles: Vec<Obstacle>,
@@ -451,7 +440,6 @@ pub struct Survey {
 /// The daemons' plan for making a job's files available on the target.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct FilePlan {
     /// Directories whose whole content will be available on the target.
     pub covered: Vec<FilePath>,
@@ -481,7 +469,6 @@ pub struct FilePlan {
 /// The component that checks that the target has a job's files.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Checker {
     /// The target's shim, using the offer, as in earlier releases.
     #[default]

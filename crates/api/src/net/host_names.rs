@@ -21,7 +21,6 @@ pub struct HostName(String);
 /// A line of a container's `/etc/hosts`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-#[non_exhaustive]
 pub struct ExtraHost {
     /// The name.
     pub name: String,

@@ -67,7 +67,6 @@ impl From<NetThreads> for String {
 
 /// The present state of a job's net threads.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct NetThreadStatus {
     /// The setting that applies.
     pub setting: NetThreads,

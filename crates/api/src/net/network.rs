@@ -19,7 +19,6 @@ use crate::net::virtual_services::ServiceTable;
 /// A request about the cluster's gateways. Each variant names its reply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum GatewayRequest {
     /// Turns the translation of outgoing connections on or off, or only reads the setting. Reply: `bool`.
     Nat(Option<bool>),
@@ -35,7 +34,6 @@ pub enum GatewayRequest {
 /// A port of every node that leads to a job's port: `[[ADDRESS:]NODE_PORT:]PORT[/tcp|/udp]`. The ports may be
 /// ranges such as `8000-8010`, which [`NetworkRules::new`] expands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PublishedPort {
     /// The protocol.
     pub transport: Transport,
@@ -53,7 +51,6 @@ pub struct PublishedPort {
 
 /// Clients that may reach a job: `CIDR[:PORT]`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct AllowRule {
     /// The clients' addresses.
     pub network: IpNet,
@@ -64,7 +61,6 @@ pub struct AllowRule {
 /// The options `--publish` and `--allow` of a job, and its policy. They are part of its network image, and so move with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct NetworkRules {
     /// The published ports.
     pub publish: Vec<PublishedPort>,
@@ -78,7 +74,6 @@ pub struct NetworkRules {
 /// Response to [`crate::ShimRequest::Network`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct JobNetwork {
     /// The job's rules.
     pub rules: NetworkRules,
@@ -89,7 +84,6 @@ pub struct JobNetwork {
 /// The numbers of a job's connections that pass through one gateway.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ConnectionCounts {
     /// Outgoing TCP connections.
     pub outgoing: usize,
@@ -101,7 +95,6 @@ pub struct ConnectionCounts {
 
 /// The connections of a job that break if a node goes down, because its gateway translates them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct GatewayConnections {
     /// The job's name.
     pub job: String,
@@ -115,7 +108,6 @@ pub struct GatewayConnections {
 /// The daemon's description of the gateways for its shims, a file in its state directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct GatewayView {
     /// The gateway that translates new connections; `None` if they leave untranslated.
     pub translator: Option<GatewayId>,

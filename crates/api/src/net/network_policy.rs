@@ -13,7 +13,6 @@ use crate::net::transport::Transport;
 /// Replies are always allowed, and a new policy doesn't end established flows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct NetworkPolicy {
     /// For flows to the job. Those from the cluster's nodes need no rule.
     pub ingress: Option<Vec<PolicyRule>>,
@@ -24,7 +23,6 @@ pub struct NetworkPolicy {
 /// A set of flows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct PolicyRule {
     /// The addresses of the remote end.
     pub networks: Vec<IpNet>,
@@ -40,7 +38,6 @@ pub type PortRange = (Transport, RangeInclusive<u16>);
 /// A request to a shim about its job's policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum PolicyRequest {
     /// Replaces the policy. Reply, once it applies: `()`.
     SetNetworkPolicy(NetworkPolicy),

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 /// The value of `--tcp`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum TcpEngine {
     /// The user-space stack in the job's shim.
     #[default]

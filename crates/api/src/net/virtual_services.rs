@@ -20,7 +20,6 @@ const EGRESS: &str = "egress.json";
 
 /// A port of a virtual address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ServicePort {
     /// The protocol.
     pub transport: Transport,

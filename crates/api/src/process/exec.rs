@@ -17,7 +17,6 @@ pub const WINDOW_BYTES: u64 = 256 << 10;
 
 /// The size of a terminal, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct WindowSize {
     /// The height.
     pub rows: u16,
@@ -41,7 +40,6 @@ impl Default for WindowSize {
 /// A command to run in a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ExecCommand {
     /// The program and its arguments.
     pub argv: Vec<String>,
@@ -69,7 +67,6 @@ impl ExecCommand {
 /// A request about a job's commands or its terminal. The reply is an [`ExecReply`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ExecRequest {
     /// Starts a command, unless the job already has one with this ID. Passes a socket unless the command is detached.
     Start {
@@ -104,7 +101,6 @@ impl ExecRequest {
 /// The job that an [`ExecRequest`] has reached, and the state of its own standard streams.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ExecReply {
     /// The job's full ID.
     pub id: String,
@@ -123,7 +119,6 @@ pub struct ExecReply {
 /// A request to a shim, as the first frame on a connection to `shim.sock`. An older shim closes the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ShimExecRequest {
     /// Reply: [`ExecReply`]. [`crate::ErrorKind::Unavailable`] means that the job is migrating or has left the node.
     Exec {
@@ -139,7 +134,6 @@ pub enum ShimExecRequest {
 /// A frame from the shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ExecEvent {
     /// Output of the command. Offsets count both streams together.
     Output(Output),
@@ -162,7 +156,6 @@ pub enum ExecEvent {
 /// A frame from the client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ExecInput {
     /// Standard input.
     Stdin {

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 /// How a job's health is checked. The job's shim runs the checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct HealthCheck {
     /// What is checked.
     pub probe: Probe,
@@ -33,7 +32,6 @@ impl HealthCheck {
 /// A user's settings of a [`HealthCheck`]. The missing ones come from the job's image, or are the defaults.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct HealthOptions {
     /// Whether the job has no check, although its image has one.
     pub is_disabled: bool,
@@ -69,7 +67,6 @@ impl HealthOptions {
 /// The test of a [`HealthCheck`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Probe {
     /// A shell command that runs in the job, and must exit with status 0.
     Command(String),
@@ -84,7 +81,6 @@ pub enum Probe {
 /// The target of an HTTP probe. Its text form is `PORT[/PATH]`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-#[non_exhaustive]
 pub struct HttpTarget {
     /// A TCP port of the job.
     pub port: u16,
@@ -129,7 +125,6 @@ impl From<HttpTarget> for String {
 /// The verdict of a job's health check.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum HealthState {
     /// No probe has succeeded yet.
     #[default]
@@ -153,7 +148,6 @@ impl fmt::Display for HealthState {
 /// The health of a job that has a check.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct HealthReport {
     /// The verdict.
     pub state: HealthState,
@@ -169,7 +163,6 @@ pub struct HealthReport {
 /// older shim closes the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum HealthRequest {
     /// Reports whether a thread of the job is runnable or waits for a disk. Reply: `bool`.
     IsBusy,

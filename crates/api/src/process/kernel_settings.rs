@@ -32,7 +32,6 @@ const SYSCTL_BYTES_MAX: usize = 1024;
 /// A resource limit (getrlimit(2)) with which a job's processes start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-#[non_exhaustive]
 pub struct Ulimit {
     name: String,
     /// The resource's `RLIMIT_` constant.
@@ -46,7 +45,6 @@ pub struct Ulimit {
 /// A value for a sysctl in a job's namespaces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-#[non_exhaustive]
 pub struct Sysctl {
     /// Its name, with dots.
     pub name: String,

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 /// A job's lease, as its shim keeps it. Times are on the node's `CLOCK_BOOTTIME`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Lease {
     /// When the shim kills the job and itself; `None` for never.
     pub until_ms: Option<u64>,
@@ -18,7 +17,6 @@ pub struct Lease {
 /// A request to a shim. The reply is the [`Lease`] that the shim enforces from then on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum LeaseRequest {
     /// Changes nothing.
     GetLease,

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 /// A request to a shim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum PauseRequest {
     /// Stops all threads of the job, and replies `()`. The job resumes when the client sends `()` or disconnects, or
     /// after the timeout. A second reply is an error unless the job was still paused when `()` arrived.

@@ -2,7 +2,6 @@
 
 /// The observations of a starting program.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Signs {
     /// A required port on which it doesn't listen.
     pub closed_port: Option<u16>,
@@ -18,7 +17,6 @@ pub struct Signs {
 
 /// The reason why a program isn't ready.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum NotReady {
     /// See [`Signs::closed_port`].
     #[error("it doesn't listen on port {0}")]

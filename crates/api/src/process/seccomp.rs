@@ -11,7 +11,6 @@ const PROFILE_BYTES_MAX: usize = 32 << 10;
 /// The system calls that a job may make, apart from those that no job can.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Seccomp {
     /// All, whatever the node's default is.
     Unconfined,

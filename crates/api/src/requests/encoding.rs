@@ -49,7 +49,6 @@ impl JobFile {
 }
 
 /// The first frame on a connection to a shim.
-#[non_exhaustive]
 pub enum AnyShimRequest {
     /// A request about the job.
     General(ShimRequest),

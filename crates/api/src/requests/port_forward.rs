@@ -34,7 +34,6 @@ pub fn length(header: [u8; HEADER_LEN]) -> Option<usize> {
 /// A request to a shim, as the first frame on a connection to `shim.sock`. An older shim closes the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ForwardRequest {
     /// Connects to a port of the job. Reply: `()`, with the socket. [`crate::ErrorKind::Unavailable`] means that the job
     /// is paused or has left the node.

@@ -21,7 +21,6 @@ use crate::wire::reply::ApiError;
 /// A request about a job's log. Shims before release 0.5 close the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum LogRequest {
     /// Adds a line from migd to the job's standard error. Reply: `()`.
     Notice(String),
@@ -184,7 +183,6 @@ pub struct ShimStatus {
 
 /// A [`ShimStatus`] with additional fields. Each decodes as the other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ShimReport {
     /// The fields that every release reports.
     #[serde(flatten)]

@@ -205,19 +205,6 @@ impl<'de> Input<'de> {
     }
 }
 
-/// The fields of a struct in plain MessagePack, each with the bytes of its value.
-pub(crate) fn entries(bytes: &[u8]) -> Result<Vec<(&str, &[u8])>, Failure> {
-    let mut input = Input { bytes };
-    let mut entries = Vec::new();
-    for _ in 0..input.map()? {
-        let field = input.text()?;
-        let from = input.bytes;
-        input.skip()?;
-        entries.push((field, &from[..from.len() - input.bytes.len()]));
-    }
-    Ok(entries)
-}
-
 enum Number {
     Unsigned(u64),
     Signed(i64),

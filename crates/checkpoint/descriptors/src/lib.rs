@@ -30,8 +30,6 @@
 //! - Resources that only one node can hold (locks, and Unix socket paths on a shared file system) are taken in
 //!   [`Restorer::finish`], after the commit.
 
-#![allow(missing_docs, reason = "items are public only for the other layers of `checkpoint`")]
-
 pub mod baseline;
 pub mod dump;
 mod epoll_info;

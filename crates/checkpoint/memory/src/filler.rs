@@ -82,19 +82,16 @@ impl Filler {
         Filler { init: Some(init), allocator: Allocator::new(init), ..Filler::default() }
     }
 
-    #[doc(hidden)]
     pub fn allocator(&self) -> &Allocator {
         &self.allocator
     }
 
     /// Defers the mappings of all other files until [`Filler::map_deferred`].
-    #[doc(hidden)]
     pub fn defer_all_but(&mut self, stable: HashSet<MappedFile>) {
         self.stable = Some(stable);
     }
 
     /// Charges the objects that a process maps to the cgroup of its added container, unless they have one.
-    #[doc(hidden)]
     pub fn charge_objects(&mut self, process: &ProcessLayout, cgroup: &Path) {
         for area in &process.areas {
             if let Backing::Object { id, .. } = area.backing {
@@ -104,19 +101,16 @@ impl Filler {
     }
 
     /// Does the same for the files of a tmpfs, by its device on the source.
-    #[doc(hidden)]
     pub fn charge_device(&mut self, device: (u32, u32), cgroup: PathBuf) {
         self.device_cgroups.insert(device, cgroup);
     }
 
     /// Defers all new file mappings of these processes until [`Filler::map_deferred`].
-    #[doc(hidden)]
     pub fn defer_processes(&mut self, waiting: Vec<u32>) {
         self.waiting = waiting;
     }
 
     /// Creates the deferred mappings and writes their private pages. No layout may follow.
-    #[doc(hidden)]
     pub fn map_deferred(&mut self, stubs: &mut dyn Stubs) -> io::Result<()> {
         let due = self.stubs.iter_mut().filter(|(_, stub)| !stub.deferred.is_empty());
         let due: Vec<_> = due.map(|(process, stub)| (*process, std::mem::take(&mut stub.deferred))).collect();
@@ -133,7 +127,6 @@ impl Filler {
     }
 
     /// Registers an in-memory file system, by its device on the source.
-    #[doc(hidden)]
     pub fn know_memory_system(&mut self, device: (u32, u32), root: OwnedFd) {
         if !self.memory_systems.iter().any(|(known, _)| *known == device) {
             self.memory_systems.push((device, root));
@@ -200,7 +193,6 @@ impl Filler {
     }
 
     /// The latest layout.
-    #[doc(hidden)]
     pub fn current_layout(&self) -> &Layout {
         &self.layout
     }
@@ -237,7 +229,6 @@ impl Filler {
 
     /// The layout of the chunks' process, if they can be written without this filler: all are in its writable anonymous
     /// memory.
-    #[doc(hidden)]
     pub fn layout_if_plain(&self, chunks: &[MemoryChunk<'_>]) -> Option<&ProcessLayout> {
         let layout = self.layout.process(chunks.first()?.process)?;
         let is_plain = |area: &Area| area.backing == Backing::Anonymous && area.protection.contains(Protection::WRITE);

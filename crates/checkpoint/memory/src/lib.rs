@@ -35,8 +35,6 @@
 //! - During tracking, the kernel doesn't merge a new mapping with its neighbors, so mremap(2) of both at once fails.
 //! - Flags set by madvise(2), mlock(2) or mseal(2) during pre-copy can be lost; see `flags`.
 
-#![allow(missing_docs, reason = "items are public only for the other layers of `checkpoint`")]
-
 mod address_space;
 mod areas;
 mod clean_ranges;

@@ -21,30 +21,25 @@ impl StopProcess {
 
     /// Adds a callback that returns once the reads of files that a process has begun are complete. With it, `stop` must
     /// allow [`crate::tracker::Inject`] while its guard exists.
-    #[doc(hidden)]
     pub fn awaiting_reads(self, await_reads: impl Fn(u32) -> io::Result<()> + 'static) -> StopProcess {
         StopProcess { await_reads: Some(Box::new(await_reads)), ..self }
     }
 
     /// Whether both callbacks are set. Otherwise mappings are registered while their process runs, and users of
     /// `O_DIRECT` aren't tracked.
-    #[doc(hidden)]
     pub fn is_complete(&self) -> bool {
         self.await_reads.is_some()
     }
 
-    #[doc(hidden)]
     pub fn await_reads(&self, process: u32) -> io::Result<()> {
         self.await_reads.as_ref().map_or(Ok(()), |await_reads| await_reads(process))
     }
 
     /// Stops a process for registering its mappings, if the callbacks are [complete](StopProcess::is_complete).
-    #[doc(hidden)]
     pub fn hold(&self, process: u32) -> io::Result<Option<Box<dyn Any>>> {
         self.is_complete().then(|| self.stop(process)).transpose()
     }
 
-    #[doc(hidden)]
     pub fn stop(&self, process: u32) -> io::Result<Box<dyn Any>> {
         match &self.stop {
             Some(stop) => stop(process),

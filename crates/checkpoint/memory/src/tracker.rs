@@ -103,32 +103,27 @@ impl Tracker {
     }
 
     /// Like [`Tracker::send_files`], with raw paths as the processes see them.
-    #[doc(hidden)]
     pub fn send_names(&mut self, paths: HashSet<Vec<u8>>) {
         self.objects.copied_files = Arc::new(paths);
     }
 
     /// Enables the search for other hard links of mapped files whose names are unreachable.
-    #[doc(hidden)]
     pub fn with_names(mut self, names: LinkFinder) -> Tracker {
         self.objects.names = Some(names);
         self
     }
 
     /// Copies a file as a shared object although no process maps it.
-    #[doc(hidden)]
     pub fn keep(&mut self, kind: ObjectKind, file: File) -> io::Result<()> {
         self.objects.keep(kind, file)
     }
 
     /// The device and inode of every file that has been copied as a shared object.
-    #[doc(hidden)]
     pub fn objects(&self) -> HashSet<((u32, u32), u64)> {
         self.objects.identities().collect()
     }
 
     /// Sets the devices of the job's other private in-memory file systems.
-    #[doc(hidden)]
     pub fn know_memory_devices(&mut self, devices: HashSet<u64>) {
         self.objects.memory_devices = Arc::new(devices);
     }
@@ -192,7 +187,6 @@ impl Tracker {
     }
 
     /// Reads one in every `stride` pages.
-    #[doc(hidden)]
     pub fn read_spread_pages(&mut self, stride: usize) -> io::Result<Vec<u8>> {
         let mut excerpt = Excerpt::new(stride);
         for space in self.spaces.values_mut() {
@@ -203,7 +197,6 @@ impl Tracker {
     }
 
     /// The number of mappings in all processes.
-    #[doc(hidden)]
     pub fn mapping_count(&self) -> usize {
         self.spaces.values().map(|space| space.layout().areas.len()).sum()
     }
@@ -281,7 +274,6 @@ impl Tracker {
     }
 
     /// Lists each running process's layout with the dirty pages of its private anonymous memory, which stay dirty.
-    #[doc(hidden)]
     pub fn dirty_pages(&mut self) -> io::Result<Vec<(ProcessLayout, SpanSet)>> {
         let mut all = Vec::new();
         for space in self.spaces.values_mut() {
@@ -293,7 +285,6 @@ impl Tracker {
     }
 
     /// Records that the target has dropped these pages of a process.
-    #[doc(hidden)]
     pub fn forget(&mut self, process: u32, pages: &SpanSet) {
         if let Some(space) = self.spaces.get_mut(&process) {
             space.forget(pages);
@@ -301,38 +292,32 @@ impl Tracker {
     }
 
     /// Makes [`finish`](Tracker::finish) read the smaps of every process.
-    #[doc(hidden)]
     pub fn forget_flags(&mut self) {
         self.spaces.values_mut().for_each(AddressSpace::forget_flags);
     }
 
     /// Tells [`finish`](Tracker::finish) that these processes haven't changed a mapping's flags since their first round.
-    #[doc(hidden)]
     pub fn trust_flags(&mut self, processes: impl Iterator<Item = u32>) {
         self.current.extend(processes);
     }
 
     /// Whether a frozen process's smaps differs from the cache.
-    #[doc(hidden)]
     pub fn has_stale_flags(&self, process: u32) -> bool {
         self.spaces.get(&process).is_some_and(AddressSpace::has_stale_flags)
     }
 
     /// Makes [`finish`](Tracker::finish) skip the pages of private anonymous memory. The final layout doesn't discard
     /// the target's stale copies of them.
-    #[doc(hidden)]
     pub fn postpone(&mut self) {
         self.postpones = true;
     }
 
     /// Returns the pages that [`finish`](Tracker::finish) has skipped, by job PID.
-    #[doc(hidden)]
     pub fn take_postponed(&mut self) -> Vec<(u32, SpanSet)> {
         self.spaces.iter_mut().map(|(number, space)| (*number, space.take_postponed())).collect()
     }
 
     /// The location of the process's vDSO code, as of the last scan.
-    #[doc(hidden)]
     pub fn code(&self, process: u32) -> Option<VdsoRanges> {
         self.spaces.get(&process).map(AddressSpace::code)
     }
@@ -401,7 +386,6 @@ impl Tracker {
     }
 
     /// The processes for which [`finish`](Tracker::finish) has used outdated flags: see [`crate::flags`].
-    #[doc(hidden)]
     pub fn with_missed_protection(&self) -> impl Iterator<Item = u32> {
         let cached = self.spaces.iter().filter(|(number, _)| !self.current.contains(number));
         cached.filter(|(_, space)| space.has_missed_protection()).map(|(number, _)| *number)
@@ -505,7 +489,6 @@ impl Tracker {
     }
 
     /// Sets the processes that must be in a round's first layout, and therefore can't start as copies of their parents.
-    #[doc(hidden)]
     pub fn announce_together(&mut self, processes: std::collections::HashSet<u32>) {
         self.together = processes;
     }

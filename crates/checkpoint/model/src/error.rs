@@ -109,7 +109,6 @@ pub enum Obstacle {
 
 impl Obstacle {
     /// Interprets an error of execve(2) by examining the program and the working directory as they are now.
-    #[doc(hidden)]
     pub fn of(error: io::Error, program: &Path, directory: &Path) -> Obstacle {
         match fs::metadata(directory) {
             Ok(found) if found.is_dir() => {}
@@ -148,7 +147,6 @@ impl Error {
     }
 
     /// The target can't restore a process.
-    #[doc(hidden)]
     pub fn rejected(process: u32, cause: Cause) -> Error {
         Error::Rejected(vec![Blocker::process(process, cause)])
     }

@@ -12,7 +12,6 @@ pub enum ExitStatus {
 }
 
 impl ExitStatus {
-    #[doc(hidden)]
     pub fn of(status: sys::process::WaitStatus) -> ExitStatus {
         status.signal().map_or_else(|| ExitStatus::Code(status.code().unwrap_or_default()), ExitStatus::Signal)
     }

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// A path that the target must have, and what the job does with it. A path that is used in several ways has an entry
 /// for each.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct HeldFile {
     /// The path as the job's init sees it: absolute, and without symbolic links except in the last component.
     pub path: PathBuf,
@@ -24,7 +23,6 @@ impl HeldFile {
 
 /// How a job uses a [`HeldFile`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Usage {
     /// Open read-only or with `O_PATH`, or part of a bind mount in a nested mount namespace. With `O_PATH` it may also
     /// be a symbolic link, a FIFO or a socket.

@@ -12,8 +12,6 @@
 //! | [`ranges`], [`sparse`] | sets of address ranges; file contents without their holes |
 //! | [`parallel`], [`deadline`] | spreads work over the CPUs; limits its time |
 
-#![allow(missing_docs, reason = "items are public only for the other layers of `checkpoint`")]
-
 pub mod clocks;
 pub mod deadline;
 pub mod error;

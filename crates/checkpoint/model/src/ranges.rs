@@ -73,7 +73,6 @@ impl SpanSet {
     }
 
     /// Adds the spans of a set that lies above this one.
-    #[doc(hidden)]
     pub fn append(&mut self, above: &SpanSet) {
         above.spans.iter().for_each(|span| self.push(*span));
     }
@@ -145,7 +144,6 @@ impl SpanSet {
     }
 
     /// Splits the set into consecutive parts of `bytes` each; the last may be smaller.
-    #[doc(hidden)]
     pub fn pieces(&self, bytes: u64) -> impl Iterator<Item = SpanSet> {
         let (mut spans, mut at) = (self.spans.iter().peekable(), 0);
         std::iter::from_fn(move || {
@@ -162,7 +160,6 @@ impl SpanSet {
     }
 
     /// Joins the spans that are at most `gap` bytes apart.
-    #[doc(hidden)]
     pub fn clusters(&self, gap: u64) -> impl Iterator<Item = Span> {
         let near = self.spans.chunk_by(move |one, next| next.start - one.end <= gap);
         near.filter_map(|spans| Some(Span { start: spans.first()?.start, end: spans.last()?.end }))
@@ -176,7 +173,6 @@ impl SpanSet {
     }
 
     /// Whether the address is in the set, and the next address for which that differs.
-    #[doc(hidden)]
     pub fn run_from(&self, address: u64) -> (bool, u64) {
         match self.spans.get(self.spans.partition_point(|span| span.end <= address)) {
             Some(span) if span.start <= address => (true, span.end),

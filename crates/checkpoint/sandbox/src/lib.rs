@@ -26,8 +26,6 @@
 //!   restore opens each file in that of its holder (`container/hub.rs`). The job's description has every container that
 //!   its shim has.
 
-#![allow(missing_docs, reason = "items are public only for the other layers of `checkpoint`")]
-
 mod attachments;
 pub mod container;
 pub mod enter;

@@ -13,7 +13,6 @@ pub(crate) const BYPASSES: [&str; 2] = ["/run/systemd/resolve", "/run/nscd"];
 
 /// The only name server of a job: see [`crate::sandbox::Sandbox::new`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct NameServer {
     address: IpAddr,
     domain: String,

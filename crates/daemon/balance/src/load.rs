@@ -101,7 +101,6 @@ impl<'de> Deserialize<'de> for Cpus {
 /// The share of the last period in which some task waited for a resource (the kernel's pressure stall information).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Pressure {
     /// Waiting for a CPU.
     pub cpu_percent: u8,
@@ -114,7 +113,6 @@ pub struct Pressure {
 /// The load of a node. A node is the CPUs and the memory that its daemon's jobs may use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct NodeLoad {
     /// The node's CPUs.
     pub cpus: Cpus,
@@ -145,7 +143,6 @@ pub struct NodeLoad {
 /// The load of a job, including that of its TCP/IP stack.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct JobLoad {
     /// The CPU used in the last period.
     pub cpu_used: Cpus,

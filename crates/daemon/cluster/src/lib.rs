@@ -12,8 +12,6 @@
 //! | [`replication`] | replicates the store, migrates it, and follows a restore |
 //! | [`pki`] | the cluster's CA, node certificates and join tokens |
 
-#![allow(missing_docs, reason = "items are public only for the other crates of the daemon")]
-
 pub mod load;
 pub mod network;
 pub mod pki;

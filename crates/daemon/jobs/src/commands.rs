@@ -204,7 +204,6 @@ pub async fn handle_here(
                 let own = if job.handle.state().is_retired { Vec::new() } else { description.own_volumes() };
                 describe(&node.store, &description.id, report, job.definition(), &own).await
             }
-            _ => Err(ApiError::new(ErrorKind::Invalid, "the daemon doesn't support this request")),
         }
     };
     // Boxed, because this future would add much to the size of every connection's task.

@@ -46,8 +46,6 @@
 //! * Only a job's driver changes the job. Its state machine acknowledges a change once it is durable. A new run starts
 //!   only after the last one's shim and cgroup are gone, and while the node has the job's claim.
 
-#![allow(missing_docs, reason = "items are public only for the other crates of the daemon")]
-
 pub mod addressed_sends;
 pub mod adopt;
 pub mod attach;

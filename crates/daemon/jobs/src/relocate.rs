@@ -74,9 +74,9 @@ pub async fn receive(node: &Arc<JobContext>, offer: Offer) -> Result<(), ApiErro
         // After a timeout the job is refused below.
         let _ = tokio::time::timeout(DECISION_TIMEOUT, leftover.closed()).await;
     }
-    let mut mounts = StorageFile::default();
     // The source may be the origin, and is often shut down next.
-    mounts.storage = binds::transfer::fetch_all(&node.storage, &spec.id, storage, &job.owner.node).await?;
+    let storage = binds::transfer::fetch_all(&node.storage, &spec.id, storage, &job.owner.node).await?;
+    let mounts = StorageFile { storage, ..Default::default() };
     let output = containers::output_files(&node.paths.job(&spec.id), definition.as_ref());
     let description =
         Description { last_exit, ..Description::of(shim::job_file(node, spec, &job)?, definition, mounts)? };

@@ -62,7 +62,6 @@ pub enum Phase {
 
 /// The state of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Container<E> {
     /// Its phase.
     pub phase: Phase,

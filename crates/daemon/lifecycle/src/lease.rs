@@ -40,7 +40,6 @@ const SUSPECT_RENEWALS: u64 = 3;
 
 /// The length of a lease, and of the intervals that depend on it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Length {
     /// [`LEASE_MS`], [`MARGIN_MS`] and [`RENEW_MS`].
     #[default]
@@ -155,7 +154,6 @@ impl<N: PartialEq> Witness<N> {
 
 /// The latest promise of a term.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Promise<N> {
     /// The node that has made it.
     pub witness: N,

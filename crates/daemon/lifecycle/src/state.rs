@@ -26,7 +26,6 @@ pub enum Intent {
 
 /// The part of a job's state that the store has too.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Version {
     /// Grows with each new claim, and whenever the job changes its node.
     pub epoch: u64,
@@ -73,7 +72,6 @@ pub struct Termination {
 
 /// Everything but the definition that a node must remember of a job across a power failure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct State {
     /// The part that the store has too.
     pub version: Version,

@@ -10,8 +10,6 @@
 //! | [`migration`] | live migration, checkpoints and drain |
 //! | [`monitor`] | the history of migrations, events and Prometheus metrics |
 
-#![allow(missing_docs, reason = "items are public only for the other crates of the daemon")]
-
 pub mod balancer;
 pub mod migration;
 pub mod monitor;

@@ -15,8 +15,6 @@
 //! | [`timing`] | the intervals of leases, heartbeats and probes |
 //! | [`state_dir`], [`ids`], [`systemd`], [`task`], [`truncate`] | small helpers |
 
-#![allow(missing_docs, reason = "items are public only for the other crates of the daemon")]
-
 pub mod ids;
 pub mod machine;
 pub mod node;

@@ -422,7 +422,6 @@ impl Participants {
             Conflict::NoInodes { path, needed, free } => {
                 on_target("no_space", &path, &format!("needs {needed} inodes, and {free} are free"), more_space)
             }
-            other => Obstacle::new("conflict", format!("node {target}: {other:?}")),
         }
     }
 }

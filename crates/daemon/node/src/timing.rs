@@ -14,7 +14,6 @@ pub static TIMING: LazyLock<Timing> = LazyLock::new(|| {
 
 /// The intervals of leases, heartbeats and probes.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Timing {
     /// The leases that this node grants as a witness.
     pub lease: Length,

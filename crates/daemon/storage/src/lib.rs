@@ -49,8 +49,6 @@
 //!   The copy of a writable file is deleted only after its write-back. `binds/simulation.rs` checks this on real files,
 //!   with crashes and repeated requests.
 
-#![allow(missing_docs, reason = "items are public only for the other crates of the daemon")]
-
 pub mod archives;
 pub mod attach;
 pub mod bind_files;

@@ -43,9 +43,11 @@ pub fn take(
 ) -> Result<StorageSnapshot> {
     // This also makes the next write through a mapping change the file's mtime.
     sync(node, &storage)?;
-    let mut snapshot = StorageSnapshot::default();
-    snapshot.mounts = storage.mounts.iter().map(|mount| of_mount(node, mount)).collect::<Result<_>>()?;
-    snapshot.bound_files = root.as_ref().map(|root| bound_files(root, &storage, &files)).unwrap_or_default();
+    let mut snapshot = StorageSnapshot {
+        mounts: storage.mounts.iter().map(|mount| of_mount(node, mount)).collect::<Result<_>>()?,
+        bound_files: root.as_ref().map(|root| bound_files(root, &storage, &files)).unwrap_or_default(),
+        ..Default::default()
+    };
     if let Some(root) = root.filter(|_| !storage.ignore_file_identity) {
         // A checkpoint's pause is long anyway, so the leases are listed.
         let found =

@@ -39,7 +39,6 @@ impl Found {
                 CopyStatus::Stale => Standing::Stale,
                 CopyStatus::Diverged => Standing::Diverged,
                 CopyStatus::Partial => Standing::Partial,
-                _ => return None,
             };
             Some(Surveyed { node: copy.node.as_str(), standing, complete_until_ms: copy.since_ms })
         });

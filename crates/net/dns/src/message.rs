@@ -13,7 +13,6 @@ const UDP_DEFAULT_BYTES: u16 = 512;
 
 /// The protocol over which a query arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Transport {
     /// A datagram. The response is truncated if it exceeds the size that the query allows.
     Udp,

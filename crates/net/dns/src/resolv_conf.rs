@@ -19,7 +19,6 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The part of a resolver configuration that forwarding needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ResolvConf {
     /// One to three name servers, in order of preference.
     pub servers: Vec<SocketAddr>,

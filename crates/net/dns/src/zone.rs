@@ -22,7 +22,6 @@ const EDNS_PAYLOAD_BYTES: u16 = 1232;
 
 /// A job's name and addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Host {
     /// The name, without [`DOMAIN`].
     pub name: String,
@@ -39,7 +38,6 @@ impl Host {
 
 /// The clients that a response is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Audience {
     /// A job. It may omit [`DOMAIN`] from a name without dots, and its other queries are forwarded.
     Job,
@@ -49,7 +47,6 @@ pub enum Audience {
 
 /// The result of [`Zone::respond`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Disposition {
     /// Send this response.
     Respond(Vec<u8>),

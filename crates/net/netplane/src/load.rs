@@ -6,7 +6,6 @@ use rustc_hash::FxHashMap;
 
 /// A sample from [`crate::NetPlane::load`].
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct SocketLoad {
     /// The connections that have queued data, or have carried some since the previous sample.
     pub active_connections: u32,

@@ -4,7 +4,6 @@ use crate::bridge::DescriptorKeys;
 
 /// Facts about a job that only its trapped calls reveal.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Observations {
     /// See [`crate::NetPlane::descriptor_keys`].
     pub keys: DescriptorKeys,

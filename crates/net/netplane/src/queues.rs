@@ -48,7 +48,6 @@ pub(crate) struct Update {
 
 /// A step of a round, from [`crate::NetPlane::copy_queues`].
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct QueueBatch {
     updates: Vec<Update>,
     /// The bytes in the queues of this step.

@@ -104,9 +104,8 @@ mod tests {
             let link = netlink.link("eth0").unwrap();
             assert!(earlier_filters(&mut netlink, &link).unwrap().is_empty());
             for (verdict, expected) in [(TC_ACT_UNSPEC, false), (TC_ACT_SHOT, false), (TC_ACT_OK, true)] {
-                let mut code = sys::net::ebpf::Assembler::new();
-                code.finish(verdict);
-                netlink.attach_classifier(index, 1, "other", &code.load_classifier().unwrap()).unwrap();
+                let other = bpf_loader!("fixed_verdict").set("verdict", verdict).load().unwrap();
+                netlink.attach_classifier(index, 1, "other", &other.classifier("judge").unwrap()).unwrap();
                 assert_eq!(is_shadowed(&mut netlink, &link, Ipv4Addr::new(10, 77, 0, 0)).unwrap(), expected);
                 assert_eq!(earlier_filters(&mut netlink, &link).unwrap(), ["bpf filter with priority 1"]);
             }

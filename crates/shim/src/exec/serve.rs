@@ -26,9 +26,7 @@ pub async fn handle(
     container: Option<String>,
     request: ShimExecRequest,
 ) -> io::Result<()> {
-    let ShimExecRequest::Exec { request, user, is_relayed } = request else {
-        return Err(io::ErrorKind::Unsupported.into());
-    };
+    let ShimExecRequest::Exec { request, user, is_relayed } = request;
     let (ours, theirs) = UnixStream::pair()?;
     let opened = tokio::select! {
         opened = open(shared, commands, request, container, user) => opened,
@@ -93,7 +91,6 @@ async fn open(
             return Err(destination.map_or_else(absent, |to| moving(&to)));
         }
         ExecRequest::Console { .. } => None,
-        _ => return Err(ApiError::new(ErrorKind::Invalid, format!("the shim of job {name} doesn't know the request"))),
     };
     let mut reply = ExecReply::default();
     (reply.id, reply.name, reply.node) = (shared.file.spec.id.clone(), name.clone(), node.clone());

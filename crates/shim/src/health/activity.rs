@@ -6,7 +6,7 @@ use api::{Connection, HealthRequest, Reply};
 
 /// Handles a request.
 pub async fn serve(mut connection: Connection, request: HealthRequest) -> io::Result<()> {
-    let HealthRequest::IsBusy = request else { return Err(io::ErrorKind::Unsupported.into()) };
+    let HealthRequest::IsBusy = request;
     connection.send(&Reply::Ok(tokio::task::spawn_blocking(is_busy).await?)).await
 }
 

@@ -52,7 +52,6 @@ pub async fn run<F: Future<Output = Captured>>(
             opened.map(|opened| opened.map(|_| format!("port {port} accepts connections")))
         }
         Probe::Http(target) => tokio::time::timeout(timeout, get(forwarder, target)).await,
-        _ => return Err(ProbeError::Failed("this release of migd doesn't support the check".into())),
     };
     result.unwrap_or_else(|_| Err(ProbeError::Failed(format!("no response within {timeout:?}"))))
 }

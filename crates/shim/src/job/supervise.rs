@@ -113,7 +113,6 @@ impl Job {
             ContainerAction::Update(_) => self.limit_container(member).map_err(|error| conflict(&format!("{error:#}"))),
             ContainerAction::Remove if !shared.containers.lock().group.remove(member) => Err(conflict("is running")),
             ContainerAction::Remove => self.remove_container(member).map_err(ApiError::internal),
-            _ => Err(ApiError::new(ErrorKind::Invalid, "the job's shim doesn't know the request")),
         };
         self.report_containers();
         done

@@ -50,6 +50,5 @@ pub async fn serve(
                 .hint(format!("`migd inspect {name}` shows its command"))
             })
         }
-        _ => Err(ApiError::new(ErrorKind::Invalid, "unknown request")),
     }
 }

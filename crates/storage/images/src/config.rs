@@ -14,7 +14,6 @@ use crate::limits::Limits;
 /// The defaults that an image sets for its containers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Config {
     /// The program and its first arguments.
     pub entrypoint: Vec<String>,
@@ -39,7 +38,6 @@ pub struct Config {
 /// A Dockerfile's `HEALTHCHECK`. `None` stands for Docker's default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Healthcheck {
     /// `["NONE"]`, `["CMD", PROGRAM, ARGUMENT...]` or `["CMD-SHELL", COMMAND]`.
     pub test: Vec<String>,

@@ -12,7 +12,6 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// The class of an [`Error`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum ErrorKind {
     /// The image or file doesn't exist.
     NotFound,

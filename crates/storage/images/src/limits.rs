@@ -2,7 +2,6 @@
 
 /// The largest layer that a store accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Limits {
     /// The size of a layer, both as a blob and uncompressed. The default is 64 GiB.
     pub layer_bytes: u64,

@@ -12,7 +12,6 @@ use crate::name::normalize_name;
 
 /// The location of an image. A string without a known transport is the name of an image in a registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Origin {
     /// `NAME` or `docker://NAME`, normalized.
     Registry(String),

@@ -12,7 +12,6 @@ use crate::wire::{CHUNK_BYTES, Channel, Frame, PING_BYTES, Request, Response};
 /// The state of a transfer. It covers only the layers that the receiver lacks, and counts bytes as they are sent,
 /// usually compressed.
 #[derive(Clone, Debug, Serialize)]
-#[non_exhaustive]
 pub struct Progress {
     /// The position of the current layer among those to send, from 0.
     pub layer: usize,

@@ -35,7 +35,6 @@ const DEVICE_MINOR: std::ops::Range<usize> = 337..345;
 
 /// A file in an archive.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Entry {
     /// Its path.
     pub path: Vec<u8>,
@@ -69,7 +68,6 @@ impl Entry {
 
 /// The type of an [`Entry`].
 #[derive(Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Kind {
     /// A regular file.
     File,

@@ -8,7 +8,6 @@ const LOW_MAX_BYTES: u64 = 1 << 30;
 
 /// The usage of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DiskUsage {
     /// Its size.
     pub total_bytes: u64,

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 /// The two ends of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Side {
     /// The caller's node.
     Local,
@@ -15,7 +14,6 @@ pub enum Side {
 
 /// Why an operation on a tree failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StorageError {
     /// A file can't be read or written. Transient failures have the kind `ResourceBusy`.
     #[error("{}: {source}", path.display())]

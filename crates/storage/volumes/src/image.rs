@@ -61,7 +61,6 @@ static MOUNT_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// The parameters of a managed volume's file system.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[non_exhaustive]
 pub struct ImageSpec {
     /// The volume's id: 32 hexadecimal digits, which are also the UUID and the hash seed.
     pub id: String,

@@ -14,7 +14,6 @@ use crate::tree::{DirHandle, MARK, join, proc_path};
 
 /// The result of looking up a path on a node. Depths count the path's components: `/` has depth 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Lookup {
     /// The status of the file at the path, following symbolic links.
     pub status: Option<Status>,
@@ -34,7 +33,6 @@ pub struct Lookup {
 
 /// The free space of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Space {
     /// `st_dev`.
     pub device: u64,

@@ -20,7 +20,6 @@ use crate::tree::{DirHandle, MARK, is_within};
 
 /// The owner and state of a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Mark {
     /// The id of the volume, or of the job for a single file.
     pub owner: String,
@@ -51,7 +50,6 @@ pub(crate) enum Sealing {
 
 /// The state of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum CopyState {
     /// A transfer to it has not finished, so it is inconsistent.
     Partial,

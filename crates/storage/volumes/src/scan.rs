@@ -22,7 +22,6 @@ const SHOWN_BYTES: usize = 200;
 
 /// An entry of a tree.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Item {
     /// Its path beneath the tree's root; empty for the root.
     #[serde(with = "serde_bytes")]
@@ -40,7 +39,6 @@ impl Item {
 
 /// Which entries beneath a directory make up a tree.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Selection {
     /// The directory with everything beneath it, except these subdirectories.
     AllExcept(BTreeSet<ByteBuf>),

@@ -51,7 +51,6 @@ impl Time {
 
 /// The type of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum FileKind {
     /// A regular file.
     Regular,
@@ -78,7 +77,6 @@ pub(crate) struct FileId {
 
 /// The status of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Status {
     /// Its type.
     pub kind: FileKind,

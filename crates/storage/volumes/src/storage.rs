@@ -31,7 +31,6 @@ const MEMORY: &str = "memory";
 
 /// Where a tree is on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Location {
     /// A directory of the node, by an absolute path without symbolic links.
     Directory(ByteBuf),

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 /// A process that has a file open or mapped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct User {
     /// Its PID.
     pub pid: u32,

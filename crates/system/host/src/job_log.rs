@@ -392,7 +392,6 @@ fn successor(path: &Path, finished: Option<(u64, u64)>) -> io::Result<Option<Fil
 
 /// A place in a log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Cursor {
     /// The offset in the job's output.
     pub offset: u64,
@@ -402,7 +401,6 @@ pub struct Cursor {
 
 /// When consecutive parts of a job's output were written.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Times {
     /// For each part, the offset of its end and its [`Frame::time_ms`]. Empty at the end of the log.
     pub parts: Vec<(u64, u64)>,

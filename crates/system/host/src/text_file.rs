@@ -13,7 +13,6 @@ const SUBSTITUTE: char = '\u{1a}';
 
 /// The reason why a text file can't be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum TextFileError {
     /// The file can't be opened or read.
     #[error("can't read {}: {error}", path.display())]

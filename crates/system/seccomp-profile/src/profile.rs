@@ -22,7 +22,6 @@ pub struct Profile {
 
 /// Why a profile can't be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// Its file is unreadable.
     #[error(transparent)]

@@ -26,7 +26,6 @@ pub mod helper_thread;
 pub mod inject;
 pub mod ipc;
 pub mod memory;
-#[doc(hidden)]
 pub mod mountinfo;
 pub mod namespaces;
 pub mod net;

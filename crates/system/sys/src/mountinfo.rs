@@ -44,7 +44,6 @@ pub struct Sharing {
 
 /// One line of mountinfo.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub struct Line {
     pub id: u32,
     pub parent: u32,

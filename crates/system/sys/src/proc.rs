@@ -196,7 +196,6 @@ fn numbers(directory: &Path) -> io::Result<Vec<u32>> {
 
 /// `/proc/PID/stat` (proc_pid_stat(5)), the fields that matter here.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub struct Stat {
     pub comm: Vec<u8>,
     pub state: u8,
@@ -278,7 +277,6 @@ impl Stat {
 
 /// `/proc/PID/status` (proc_pid_status(5)), the fields that matter here.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub struct Status {
     pub umask: u32,
     pub tracer: u32,

@@ -141,7 +141,6 @@ impl Lab {
             MigrationOutcome::Aborted { phase, reason, .. } => {
                 bail!("the migration of {job} to {to} was aborted in phase {phase}: {reason}")
             }
-            other => bail!("the migration of {job} to {to} ended with {other:?}"),
         }
     }
 

@@ -41,7 +41,6 @@ const UPLINK_SETTINGS: [(&str, &str); 5] = [
 /// The kind of network that connects a lab's members.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Network {
     /// Ethernet; the clients and the router have routes to the jobs' prefixes
     #[default]

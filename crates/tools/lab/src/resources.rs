@@ -13,7 +13,6 @@ const MEMORY_MIN: u64 = 64 << 20;
 
 /// The CPUs and the memory of each node. By default the nodes share those of the machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::Args)]
-#[non_exhaustive]
 pub struct Resources {
     /// Give each node this many CPUs of its own [default: all nodes share all CPUs]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=8192))]

@@ -38,7 +38,6 @@ const PPM_PER_PERCENT: f64 = 1e4;
 
 /// The properties of the links between a lab's nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, clap::Args)]
-#[non_exhaustive]
 pub struct Shaping {
     /// Limit each node's outgoing traffic, including that to clients, to this many Mbit/s (needs iproute2)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]

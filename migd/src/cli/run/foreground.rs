@@ -42,8 +42,10 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     let is_container = args.container.choice.is_given();
     let inherited =
         if is_container { Vec::new() } else { environment::inherited(args.preserve_env, args.user.is_some())? };
-    let mut overrides = ContainerOptions::default();
-    overrides.workdir = args.workdir.as_ref().map(|directory| directory.display().to_string());
+    let mut overrides = ContainerOptions {
+        workdir: args.workdir.as_ref().map(|directory| directory.display().to_string()),
+        ..Default::default()
+    };
     (overrides.stop_signal, overrides.health) = (args.lifecycle.stop_signal, args.health.to_options());
     let request = RunRequest {
         name: args.name,

@@ -109,12 +109,12 @@ impl Watch<'_> {
             if let Some(ShimReport { health, has_notified, .. }) = self.ask(ShimRequest::Status).await {
                 let has_notified = has_notified.filter(|_| needs_notification);
                 self.awaits_notification = has_notified == Some(false);
-                let mut signs = Signs::default();
-                signs.is_settled = health.is_some() || has_notified.is_some() || {
+                let is_settled = health.is_some() || has_notified.is_some() || {
                     // A starting program is also idle for a moment, for example during a DNS query.
                     let is_settled = self.is_settled(began.elapsed()).await;
                     std::mem::replace(&mut was_settled, is_settled) && is_settled
                 };
+                let mut signs = Signs { is_settled, ..Default::default() };
                 signs.has_notified = has_notified;
                 signs.health = health.map(|it| if it.state == HealthState::Healthy { Ok(()) } else { Err(it.output) });
                 if signs.check().is_ok() {

@@ -105,13 +105,14 @@ fn parse_ports(text: &str) -> Result<Ports, String> {
 
 impl Timing {
     fn to_options(&self, hold: bool) -> UpgradeOptions {
-        let mut options = UpgradeOptions::default();
-        options.hold = hold;
-        options.grace_ms = self.grace.unwrap_or(if hold { UpgradeOptions::GRACE_WITH_HOLD_MS } else { GRACE_MS });
-        options.is_grace_chosen = self.grace.is_some();
-        options.timeout_ms = self.timeout;
-        options.stop_timeout_ms = self.time;
-        options
+        UpgradeOptions {
+            hold,
+            grace_ms: self.grace.unwrap_or(if hold { UpgradeOptions::GRACE_WITH_HOLD_MS } else { GRACE_MS }),
+            is_grace_chosen: self.grace.is_some(),
+            timeout_ms: self.timeout,
+            stop_timeout_ms: self.time,
+            ..Default::default()
+        }
     }
 }
 
@@ -190,13 +191,11 @@ async fn restart_one(client: &Client, job: &str, timing: &Timing) -> anyhow::Res
     if let Ok(status) = status {
         return follow(client, Report { job, id, node, status }, false).await;
     }
-    let mut options = StopOptions::default();
-    options.timeout_ms = timing.time;
+    let mut options = StopOptions { timeout_ms: timing.time, ..Default::default() };
     let request = request::Lifecycle::new(id.clone(), LifecycleRequest::Restart(options));
     let restarted = client.call(&request).await?;
     output::warn(&restarted.warnings);
-    let mut status = UpgradeStatus::default();
-    status.stage = UpgradeStage::Finished;
+    let mut status = UpgradeStatus { stage: UpgradeStage::Finished, ..Default::default() };
     Ok(Report { job, id, node: restarted.job.node.clone(), status })
 }
 

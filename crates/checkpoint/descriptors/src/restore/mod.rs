@@ -115,44 +115,37 @@ impl Restorer {
     }
 
     /// Supplies the fds installed before the freeze. Those that match the image are kept.
-    #[doc(hidden)]
     pub fn with_early(self, early: Early) -> Restorer {
         Restorer { early, ..self }
     }
 
     /// Supplies the files that only the stubs can open: terminals, and files that refer to exited processes.
-    #[doc(hidden)]
     pub fn with_opened(self, opened: HashMap<usize, OwnedFd>) -> Restorer {
         Restorer { opened, ..self }
     }
 
     /// Supplies the sockets that were reconnected to the node's loggers.
-    #[doc(hidden)]
     pub fn with_loggers(self, loggers: Reconnected) -> Restorer {
         Restorer { loggers, ..self }
     }
 
     /// Supplies the unlinked files from [`make_removed`].
-    #[doc(hidden)]
     pub fn with_removed(self, removed: Vec<OwnedFd>) -> Restorer {
         Restorer { removed, ..self }
     }
 
     /// Supplies a thread that is already started.
-    #[doc(hidden)]
     pub fn with_spare(self, spare: Spare) -> Restorer {
         Restorer { spare, ..self }
     }
 
     /// Supplies the nested namespaces.
-    #[doc(hidden)]
     pub fn with_namespaces(self, namespaces: HashMap<u64, OwnedFd>) -> Restorer {
         Restorer { namespaces, ..self }
     }
 
     /// Sets how far the job's CLOCK_MONOTONIC is ahead of the host's, so that timers account for the time since the
     /// dump.
-    #[doc(hidden)]
     pub fn with_clock_offset(self, clock_offset_ns: i64) -> Restorer {
         Restorer { clock_offset_ns, ..self }
     }
@@ -199,7 +192,6 @@ impl Restorer {
 
     /// Publishes the Unix socket files on these devices early. They are private to the target, so this needn't wait for
     /// [`Restorer::finish`].
-    #[doc(hidden)]
     pub fn name_private_sockets(&mut self, devices: &[u64]) -> Result<()> {
         let mut private = self.scratches.split_off(devices);
         private.publish(&self.image.socket_files)?;
@@ -209,7 +201,6 @@ impl Restorer {
 
     /// Opens pidfds of threads, which are created after all other files. `number_for` returns a thread's ID as a given
     /// process sees it.
-    #[doc(hidden)]
     pub fn open_threads(&self, injector: &mut dyn SyscallInjector, number_for: impl Fn(u32, u32) -> u32) -> Result<()> {
         const PIDFD_THREAD: i32 = libc::O_EXCL;
         for table in &self.image.tables {
@@ -250,13 +241,11 @@ impl Restorer {
     }
 
     /// Whether [`Restorer::finish`] has to inject syscalls.
-    #[doc(hidden)]
     pub fn injects_after_commit(&self) -> bool {
         self.image.queues.iter().any(|queue| queue.notification.is_some()) || !locks::held(&self.image).is_empty()
     }
 
     /// Like [`Restorer::finish`], but dropping the result without [`Scratches::keep`] releases the Unix socket paths.
-    #[doc(hidden)]
     pub fn finish_revocably(&mut self, injector: &mut dyn SyscallInjector) -> Result<Scratches> {
         let mut scratches = std::mem::take(&mut self.scratches);
         scratches.publish(&self.image.socket_files)?;

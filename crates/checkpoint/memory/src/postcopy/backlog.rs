@@ -14,7 +14,6 @@ const FAULT_BYTES: u64 = 32 << 10;
 
 /// Consecutive pages that the target wants from the source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PageRequest {
     /// The PID in the job at the time of the pause.
     pub process: u32,
@@ -36,7 +35,6 @@ impl PageRequest {
 
 /// How urgent a request is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Priority {
     /// A thread waits for the first page.
     Fault,

@@ -27,7 +27,6 @@ const INIT: u64 = 0;
 
 /// The state of a [`Pager`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Progress {
     /// The job hasn't resumed yet.
     Preparing,
@@ -69,7 +68,6 @@ struct State {
 
 impl Pager {
     /// Starts a pager for the sandbox of `init`.
-    #[doc(hidden)]
     pub fn start(init: Pid) -> io::Result<Pager> {
         let (keeper, epoll) = (Keeper::start(init)?, Epoll::new()?);
         epoll.add(keeper.init(), INIT, Interest::IN)?;
@@ -82,7 +80,6 @@ impl Pager {
     }
 
     /// Adds the address space of a restored process, which lacks the `missing` pages.
-    #[doc(hidden)]
     pub fn add(&self, space: Space, missing: &SpanSet) -> io::Result<()> {
         let mut state = self.lock();
         state.check_preparing()?;
@@ -91,7 +88,6 @@ impl Pager {
     }
 
     /// Records that the job is about to resume. From now on, a failure kills it.
-    #[doc(hidden)]
     pub fn begin(&self) -> io::Result<()> {
         let mut state = self.lock();
         state.check_preparing()?;

@@ -59,7 +59,6 @@ impl Space {
                 Some(Event::Remap { from, to, length }) => self.map.remap(Span { start: from, end: from + length }, to),
                 Some(Event::Remove { start, end }) => self.map.remove(Span { start, end }),
                 Some(Event::Unmap { start, end }) => self.map.unmap(Span { start, end }),
-                Some(other) => return Err(io::Error::other(format!("unexpected event {other:?}"))),
             }
         }
         self.try_settle()

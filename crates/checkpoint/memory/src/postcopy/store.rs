@@ -27,12 +27,10 @@ struct Stored {
 }
 
 impl PageStore {
-    #[doc(hidden)]
     pub fn new(may_share_pages: bool) -> PageStore {
         PageStore { processes: BTreeMap::new(), may_share_pages }
     }
 
-    #[doc(hidden)]
     pub fn add(&mut self, process: u32, pid: Pid, memory: Memory, pages: SpanSet) {
         self.processes.insert(process, Stored { pid, memory, pages });
     }

@@ -81,7 +81,6 @@ pub struct RoundStats {
 
 /// A measurement of a job's memory: see [`crate::Tracker::sample`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct Sample {
     /// Bytes in all private pages and shared objects. Zero pages count, and so does each process's view of a page that
     /// is shared since a fork.
@@ -96,7 +95,6 @@ pub struct Sample {
 
 /// Memory that is read during the pause whether or not it has changed: see [`crate::Tracker::untracked`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct Untracked {
     /// Bytes of processes whose writes can't be tracked. They are read and sent.
     pub private_bytes: u64,

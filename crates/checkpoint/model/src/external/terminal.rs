@@ -21,7 +21,6 @@ pub struct ExternalTerminal {
 
 impl ExternalTerminal {
     /// Creates a terminal through `ptmx`.
-    #[doc(hidden)]
     pub fn create(ptmx: &str) -> io::Result<ExternalTerminal> {
         let master = fd::open_at(None, OsStr::new(ptmx), libc::O_RDWR | libc::O_NOCTTY | libc::O_NONBLOCK, 0)?;
         tty::set_locked(master.as_fd(), false)?;
@@ -29,7 +28,6 @@ impl ExternalTerminal {
     }
 
     /// Takes over an unlocked, non-blocking master.
-    #[doc(hidden)]
     pub fn of(master: OwnedFd) -> io::Result<ExternalTerminal> {
         let slave = tty::open_slave(master.as_fd(), libc::O_RDWR | libc::O_NOCTTY)?;
         Ok(ExternalTerminal { number: tty::index(master.as_fd())?, master, slave })

@@ -210,7 +210,6 @@ pub enum Kind {
 
 /// See [`Kind::ExitedPidfd`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ExitedPidfd {
     /// Its inode at the source, which identifies the process since Linux 6.9.
     pub inode: u64,
@@ -219,7 +218,6 @@ pub struct ExitedPidfd {
 }
 
 impl ExitedPidfd {
-    #[doc(hidden)]
     pub fn new(inode: u64, status: Option<i32>) -> Self {
         Self { inode, status }
     }
@@ -227,7 +225,6 @@ impl ExitedPidfd {
 
 /// See [`Kind::ExitedProcFile`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ExitedProcFile {
     /// The PID in its path.
     pub process: u32,
@@ -238,7 +235,6 @@ pub struct ExitedProcFile {
 }
 
 impl ExitedProcFile {
-    #[doc(hidden)]
     pub fn new(process: u32, thread: Option<u32>, path: ByteBuf) -> Self {
         Self { process, thread, path }
     }
@@ -533,7 +529,6 @@ pub struct EpollWatch {
 
 impl EpollWatch {
     /// Whether it is an EPOLLONESHOT watch that is disarmed.
-    #[doc(hidden)]
     pub fn has_fired(&self) -> bool {
         /// The epoll flags that select a reporting mode rather than events.
         const MODES: u32 =
@@ -630,7 +625,6 @@ pub struct PacketRing {
 }
 
 impl PacketRing {
-    #[doc(hidden)]
     pub fn bytes(&self) -> usize {
         let [block_bytes, blocks, ..] = self.request;
         block_bytes as usize * blocks as usize
@@ -725,7 +719,6 @@ pub struct UnixImage {
 /// A connection to the node's syslog or journald. Its socket is [`UnixState::Orphaned`], unless the target has such a
 /// logger.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LoggerConnection {
     /// Index in [`TreeDescriptors::sockets`].
     pub socket: u32,
@@ -740,7 +733,6 @@ pub struct LoggerConnection {
 }
 
 impl LoggerConnection {
-    #[doc(hidden)]
     pub fn new(process: u32, user: (u32, u32), paths: Vec<ByteBuf>, header: ByteBuf) -> Self {
         Self { socket: 0, process, user, paths, header }
     }
@@ -759,7 +751,6 @@ pub struct Unaccepted {
 
 impl Unaccepted {
     /// A connection whose credentials and data haven't been read.
-    #[doc(hidden)]
     pub fn of(client: Option<u32>) -> Unaccepted {
         Unaccepted { client, user: None, queue: Vec::new() }
     }

@@ -35,7 +35,6 @@ pub struct Layout {
 
 /// A process that has exited and hasn't been reaped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Zombie {
     /// Its PID in the job.
     pub process: u32,
@@ -48,7 +47,6 @@ pub struct Zombie {
 }
 
 impl Zombie {
-    #[doc(hidden)]
     pub fn new(process: u32, parent: u32, session: u32, exit_signal: i32) -> Self {
         Self { process, parent, session, exit_signal }
     }
@@ -388,7 +386,6 @@ impl ProcessLayout {
     }
 
     /// The shared objects that are mapped.
-    #[doc(hidden)]
     pub fn objects(&self) -> impl Iterator<Item = u32> {
         self.areas.iter().filter_map(|area| match area.backing {
             Backing::Object { id, .. } => Some(id),

@@ -160,7 +160,6 @@ impl TreeImage {
 
 impl TreeImage {
     /// The lowest version that supports every feature used by this image.
-    #[doc(hidden)]
     pub fn version_needed(&self) -> u32 {
         if self.settings.iter().any(|(name, _)| name == EXTENSION) {
             return VERSION_EXTENDED;
@@ -189,7 +188,6 @@ impl TreeImage {
     }
 
     /// The PID of the job's main process, or its exit status.
-    #[doc(hidden)]
     pub fn first(&self) -> Result<Root> {
         if let Some(status) = self.root_exit {
             return Ok(Root::Ended(status));
@@ -471,7 +469,6 @@ pub struct ThreadImage {
 
 impl ThreadImage {
     /// The address of the instruction that it executes next.
-    #[doc(hidden)]
     pub fn instruction(&self) -> Option<u64> {
         let registers: [u64; 27] = self.registers.as_slice().try_into().ok()?;
         Some(Registers(registers).get(Register::Rip))
@@ -527,7 +524,6 @@ pub struct Credentials {
 
 impl Credentials {
     /// Combines a thread's /proc status with its securebits, which /proc doesn't show.
-    #[doc(hidden)]
     pub fn new(status: &Status, secure_bits: u32) -> Credentials {
         Credentials {
             uids: status.uids,

@@ -178,7 +178,6 @@ impl Namespaces {
 impl MountNamespace {
     /// The job's directory that is its root, and the mounts that it lacks, if it has no mounts of its own. The namespace of
     /// a container is such a subtree.
-    #[doc(hidden)]
     pub fn as_subtree(&self) -> Option<(&[u8], &[ByteBuf])> {
         let [Mount { shows: MountOrigin::Job { path, with_all_below: true, without, .. }, .. }] = &self.mounts[..]
         else {

@@ -7,7 +7,6 @@ use crate::sparse::Pieces;
 
 /// The content of a `Mount::tmpfs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct TmpfsImage {
     /// `(major, minor)` of its device at the source, as in the offer.
     pub device: (u32, u32),
@@ -16,7 +15,6 @@ pub struct TmpfsImage {
 }
 
 impl TmpfsImage {
-    #[doc(hidden)]
     pub fn new(device: (u32, u32), entries: Vec<Entry>) -> Self {
         Self { device, entries }
     }
@@ -42,7 +40,6 @@ pub struct Entry {
 
 /// The metadata of an [`Entry`] that isn't kept for `/dev/shm`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Details {
     /// Inode at the source. Entries with the same one are hard links.
     pub inode: u64,
@@ -53,7 +50,6 @@ pub struct Details {
 }
 
 impl Details {
-    #[doc(hidden)]
     pub fn new(inode: u64, accessed_ns: i64, attributes: Vec<(ByteBuf, ByteBuf)>) -> Self {
         Self { inode, accessed_ns, attributes }
     }

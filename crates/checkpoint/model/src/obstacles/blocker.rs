@@ -7,7 +7,6 @@ use crate::obstacles::move_obstacle::MoveObstacle;
 
 /// One resource of one process that prevents a migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Blocker {
     /// The PID of the process in the job; 1 for a resource of the job as a whole.
     pub pid: u32,

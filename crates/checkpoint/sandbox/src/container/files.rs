@@ -74,7 +74,6 @@ impl StartFiles {
         self.files.retain(|file| file.path != path);
     }
 
-    #[doc(hidden)]
     pub fn write(&self) -> io::Result<()> {
         for StartFile { path, content, owner: (uid, gid), mode } in &self.files {
             at(path, || {

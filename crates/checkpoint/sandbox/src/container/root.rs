@@ -22,7 +22,6 @@ use crate::mounts::EXT4_OPTIONS;
 
 /// The parts of a container's root, as paths on the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Layers {
     /// The image's directories in overlayfs format, bottom first.
     pub image: Vec<PathBuf>,
@@ -75,13 +74,11 @@ impl Layers {
 
     /// Mounts the image under a writable layer that may still change. overlayfs caches what it looks up, so the root
     /// must not be used before [`Layers::finish`].
-    #[doc(hidden)]
     pub fn mount_unused(&self) -> io::Result<(ContainerRoot, WorkDirectory)> {
         self.mount_under(mounts::make("ext4", self.device.as_os_str().as_bytes(), EXT4_OPTIONS)?, self.root_device)
     }
 
     /// Completes a root whose writable layer is final.
-    #[doc(hidden)]
     pub fn finish(&self, root: ContainerRoot) -> io::Result<ContainerRoot> {
         // This makes overlayfs read the owner and mode of the upper directory again.
         chown(format!("/proc/self/fd/{}", root.number()), None, None)?;
@@ -134,7 +131,6 @@ impl Layers {
 
 impl ContainerRoot {
     /// The root of a [hub] without a first container.
-    #[doc(hidden)]
     pub fn empty() -> io::Result<ContainerRoot> {
         mounts::make("tmpfs", b"hub", b"mode=755").map(ContainerRoot)
     }
@@ -144,18 +140,15 @@ impl ContainerRoot {
         ContainerRoot(mount)
     }
 
-    #[doc(hidden)]
     pub fn number(&self) -> i32 {
         self.0.as_raw_fd()
     }
 
-    #[doc(hidden)]
     pub fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
 
     /// Runs `work` in a thread whose paths can't lead out of this root.
-    #[doc(hidden)]
     pub fn visit<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         helper_thread::run("container root", || {
             namespaces::unshare_fs()?;
@@ -166,7 +159,6 @@ impl ContainerRoot {
 
     /// Makes this the root of the calling thread's mount namespace and of all its processes. The mounts at `kept` move
     /// to the same paths in it, and all others are unmounted.
-    #[doc(hidden)]
     pub fn enter(self, kept: &[PathBuf]) -> io::Result<()> {
         let (former, kept) = (pin("/")?, pin_all(kept)?);
         mounts::attach(self.as_fd(), former.as_fd(), b"")?;
@@ -178,7 +170,6 @@ impl ContainerRoot {
     /// the pause is over, because its last unmount waits for the kernel.
     ///
     /// `kept` are the [`mount_points`] of `root`.
-    #[doc(hidden)]
     pub fn replace_in(self, init: Pid, root: &Path, kept: &[PathBuf]) -> io::Result<ContainerRoot> {
         enter_kinds(init, libc::CLONE_NEWNS, || {
             let former = mounts::copy(pin(root)?.as_fd(), b"", false)?;

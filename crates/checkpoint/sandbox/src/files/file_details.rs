@@ -46,7 +46,6 @@ const RECORDED_SHARED_BYTES: u64 = 64 << 20;
 
 impl FileDetails {
     /// The files in read-only shared mappings that a checkpoint stores: the smallest ones that fit the limit.
-    #[doc(hidden)]
     pub fn recorded_shared(&self) -> Vec<&OfferedFile> {
         let mut shared: Vec<_> = self.others.iter().filter(|file| file.role == Role::MappedShared).collect();
         shared.sort_by_key(|file| file.size);

@@ -31,7 +31,6 @@ pub const TMPFS_RESERVED_INODES: u64 = 64;
 /// sees it, before anything is hidden or covered. Both sides of a migration need the same targets; their sources may
 /// differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Mount {
     pub(crate) source: MountSource,
     pub(crate) target: PathBuf,
@@ -44,7 +43,6 @@ pub struct Mount {
 
 /// The settings of a [`Mount::tmpfs`], apart from its [size](crate::sandbox::container::Container::limit_tmpfs).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct TmpfsSettings {
     /// The owner of its root.
     pub uid: Option<u32>,

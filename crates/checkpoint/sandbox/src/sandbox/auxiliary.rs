@@ -26,13 +26,11 @@ pub struct Auxiliary {
 }
 
 impl Auxiliary {
-    #[doc(hidden)]
     pub fn new(pid: u32, pids: &Arc<PidNamespace>, proc: &Arc<Proc>, pipe: OwnedFd) -> Auxiliary {
         Auxiliary { pid, pids: Arc::clone(pids), proc: Arc::clone(proc), pipe, status: Mutex::default() }
     }
 
     /// Creates the read end and the write end of the pipe for a wait status.
-    #[doc(hidden)]
     pub fn pipe() -> Result<(OwnedFd, OwnedFd)> {
         fd::pipe(libc::O_NONBLOCK | libc::O_CLOEXEC).map_err(|error| Error::system("creating a pipe", error))
     }

@@ -129,7 +129,6 @@ impl Sandbox {
     }
 
     /// [`Sandbox::new`] restricted to the kernel features of Linux 6.7, for testing the fallbacks.
-    #[doc(hidden)]
     pub fn create_as_on_linux_6_7(spec: SandboxSpec) -> Result<Sandbox> {
         Sandbox::start(spec, &[], None, None, PidNamespace::using_procfs, false)
     }
@@ -344,12 +343,10 @@ impl Sandbox {
         enter_namespace(self.init_pidfd.as_fd(), sys::libc::CLONE_NEWNS, work)
     }
 
-    #[doc(hidden)]
     pub fn inside(&self) -> &SandboxView {
         &self.control.inside
     }
 
-    #[doc(hidden)]
     pub fn control(&self) -> Arc<Control> {
         Arc::clone(&self.control)
     }

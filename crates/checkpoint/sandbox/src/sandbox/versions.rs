@@ -23,7 +23,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One of the two versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Version {
     /// The job's processes from before the upgrade and their descendants, except auxiliary ones.
     Old,
@@ -33,7 +32,6 @@ pub enum Version {
 
 /// The state of the new version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NewVersion {
     /// The exit status of its main process.
     pub exit: Option<ExitStatus>,

@@ -18,7 +18,6 @@ use sys::memory::vm::{self, Mapping};
 
 /// A file whose code a job has mapped, as it was at that time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Library {
     /// `st_dev`.
     pub device: u64,

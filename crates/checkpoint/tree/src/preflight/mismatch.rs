@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 ///
 /// The message is about the target, and names no node. Paths are for display: invalid UTF-8 is replaced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Mismatch {
     /// The target's migd is too old for the image.
     ImageVersion {

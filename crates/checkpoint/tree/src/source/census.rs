@@ -8,7 +8,6 @@ use super::Source;
 
 /// The numbers of the objects that a dump handles one by one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Census {
     /// Living processes.
     pub processes: usize,

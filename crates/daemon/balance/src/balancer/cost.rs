@@ -15,7 +15,6 @@ const COPIES_MAX: f64 = 3.0;
 
 /// The limits of the balancer's migrations that change their course.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Limits {
     /// The longest pause.
     pub max_downtime: Option<Duration>,
@@ -27,7 +26,6 @@ pub struct Limits {
 
 /// The expected course of a migration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Estimate {
     /// The duration of the whole migration.
     pub duration: Duration,

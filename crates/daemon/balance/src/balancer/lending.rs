@@ -13,7 +13,6 @@ const BUSY_PERIODS: u32 = 3;
 /// The terms on which a node is lent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Loan {
     /// Guests leave when processes other than jobs need this much CPU.
     pub host_cpus: Cpus,

@@ -56,7 +56,6 @@ pub trait Surroundings {
 
 /// What a plan is for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Rules {
     /// The policy; `None` if balancing is off, so that only guests are evicted.
     pub policy: Option<PolicyName>,
@@ -74,7 +73,6 @@ pub struct Rules {
 
 /// The decisions of one period.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Plan {
     /// The migrations to begin.
     pub moves: Vec<Move>,
@@ -84,7 +82,6 @@ pub struct Plan {
 
 /// The decision to migrate a job.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Move {
     /// The target's name.
     pub target: String,
@@ -100,7 +97,6 @@ pub struct Move {
 
 /// A source's request that a target make room for a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Claim {
     /// The job's ID.
     pub job: String,
@@ -116,7 +112,6 @@ pub struct Claim {
 
 /// Why a target rejects a [`Claim`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Rejection {
     /// It has no recent measurement of its load.
     Unmeasured,
@@ -144,7 +139,6 @@ impl fmt::Display for Rejection {
 
 /// How a [`Move`] has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Outcome {
     /// The job runs on the target.
     Moved,
@@ -170,7 +164,6 @@ pub enum Outcome {
 
 /// Why a job stays although it should leave. Later variants are closer to a migration, and so more telling.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Stay {
     /// The load of no other node is known.
     Alone,

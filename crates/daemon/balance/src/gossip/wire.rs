@@ -16,7 +16,6 @@ const IS_RECLAIMED: u64 = 4;
 
 /// A daemon's report about its node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Report {
     /// `None` until the node has measured it.
     pub load: Option<NodeLoad>,

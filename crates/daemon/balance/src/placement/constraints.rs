@@ -9,7 +9,6 @@ use super::labels::{Label, Labels};
 /// Where a job may run. Constraints are checked when a job comes to a node; they never remove it from one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Constraints {
     /// The labels that its node must have.
     pub require: Labels,
@@ -22,7 +21,6 @@ pub struct Constraints {
 /// The constraint that keeps a job from a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Violation {
     /// The job is pinned to its node.
     Pinned,

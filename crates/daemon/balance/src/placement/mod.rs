@@ -17,7 +17,6 @@ const MEMORY_TOLERANCE_PERCENT: u64 = 5;
 /// The resources that a job needs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Demand {
     /// The CPU that it would use on an idle node.
     pub cpu: Cpus,
@@ -38,7 +37,6 @@ impl Demand {
 /// A node that can take a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Candidate {
     /// The node's name.
     pub name: String,

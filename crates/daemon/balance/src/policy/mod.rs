@@ -49,7 +49,6 @@ pub trait Policy: Sync {
 /// Selects a [`Policy`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum PolicyName {
     /// Equalizes the runnable tasks per CPU.
     #[default]
@@ -101,7 +100,6 @@ impl FromStr for PolicyName {
 /// Why a job is to leave its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Motive {
     /// The job is a guest of a lent node whose own load has returned.
     Eviction,
@@ -123,7 +121,6 @@ impl Motive {
 /// A node as it will be once the migrations in progress have finished.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Host {
     /// Its CPUs.
     pub cpus: Cpus,
@@ -196,7 +193,6 @@ impl Host {
 /// The resources that a job needs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Demand {
     /// Its runnable threads.
     pub cpus: Cpus,
@@ -214,7 +210,6 @@ impl Demand {
 /// A migration that is being considered.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Proposal {
     /// The job.
     pub job: Demand,

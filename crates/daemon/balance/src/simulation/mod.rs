@@ -23,7 +23,6 @@ use crate::policy::PolicyName;
 
 /// The size of a simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct Scenario {
     /// The number of nodes at the start; at least 2.
     pub nodes: usize,
@@ -47,7 +46,6 @@ impl Scenario {
 
 /// How jobs get to nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Strategy {
     /// Each job stays on the node where it was submitted.
     None,
@@ -79,7 +77,6 @@ impl Strategy {
 
 /// The result of one simulation. A job's *slowdown* is its time in the cluster divided by its time on idle CPUs.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[non_exhaustive]
 pub struct Report {
     /// [`Strategy::name`].
     pub strategy: &'static str,

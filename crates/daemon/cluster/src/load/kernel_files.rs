@@ -78,11 +78,12 @@ impl Stalls {
         let percent = |now: Duration, before| {
             (now.saturating_sub(before).div_duration_f64(elapsed) * 100.0).round().min(100.0) as u8
         };
-        let mut pressure = Pressure::default();
-        pressure.cpu_percent = percent(self.cpu, before.cpu);
-        pressure.memory_percent = percent(self.memory, before.memory);
-        pressure.io_percent = percent(self.io, before.io);
-        pressure
+        Pressure {
+            cpu_percent: percent(self.cpu, before.cpu),
+            memory_percent: percent(self.memory, before.memory),
+            io_percent: percent(self.io, before.io),
+            ..Default::default()
+        }
     }
 }
 

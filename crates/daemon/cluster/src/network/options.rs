@@ -13,7 +13,6 @@ const METRICS_PORT: u16 = 7071;
 
 /// Further options of `migd daemon`. Callers can construct `daemon::Args`, so that can't get new fields.
 #[derive(Debug, Clone, Default, Args)]
-#[non_exhaustive]
 pub struct NodeOptions {
     /// Serve the jobs' names (the zone migd.internal) to the network at this address, over UDP and TCP. Repeatable
     #[arg(long, value_name = "IP[:PORT]", value_parser = |text: &str| parse_address(text, DNS_PORT))]

@@ -87,7 +87,6 @@ enum Run<X> {
 
 /// How far the job's latest run on this node has got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Progress {
     /// Its shim has not reported yet.
     Starting,

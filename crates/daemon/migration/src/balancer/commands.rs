@@ -69,7 +69,6 @@ pub async fn handle(node: &Arc<BalancerContext>, request: BalanceRequest) -> Res
             }
             respond::<api::request::Lend>(was_lent)
         }
-        _ => Err(ApiError::new(ErrorKind::Invalid, "this daemon doesn't support the request")),
     }
 }
 
@@ -127,8 +126,7 @@ async fn check_loan(node: &Node, lent: &NodeRecord, loan: Option<Loan>) -> Resul
 
 /// Collects the status of all nodes, or with `pass` the result of a pass on each.
 async fn ask_all(node: &Arc<BalancerContext>, setting: BalanceSetting, pass: Option<BalanceSetting>) -> BalanceReport {
-    let mut report = BalanceReport::default();
-    report.setting = setting;
+    let mut report = BalanceReport { setting, ..Default::default() };
     // A pass runs on all nodes at once.
     let gate = Arc::new(Semaphore::new(if pass.is_some() { Semaphore::MAX_PERMITS } else { STATUS_CONCURRENCY }));
     let mut asked = JoinSet::new();

@@ -109,16 +109,15 @@ pub(crate) fn rules(node: &BalancerContext, setting: &BalanceSetting) -> Rules {
         limits.forces_convergence = resolved.throttle || resolved.post_copy;
         limits
     };
-    let mut rules = Rules::default();
-    rules.policy = (setting.mode != BalanceMode::Off).then_some(setting.policy);
+    let mut rules =
+        Rules { policy: (setting.mode != BalanceMode::Off).then_some(setting.policy), ..Default::default() };
     (rules.urgent_limits, rules.limits) = (limits(true), limits(false));
     rules
 }
 
 /// The options of a migration under a setting. It throttles or post-copies a job only if the setting asks for that.
 pub(crate) fn options(node: &BalancerContext, setting: &BalanceSetting, is_urgent: bool) -> MigrationOptions {
-    let mut options = MigrationOptions::default();
-    options.limits = setting.limits;
+    let mut options = MigrationOptions { limits: setting.limits, ..Default::default() };
     options.limits.throttle.get_or_insert(false);
     options.limits.post_copy.get_or_insert(false);
     if !is_urgent && node.migrations.limits(&options).max_downtime.is_none() {

@@ -614,7 +614,6 @@ impl Drain {
                     return Attempt::Failed(outcome.obstacles().to_vec());
                 }
                 MigrationEvent::Failed(error) => return unavailable(&error),
-                _ => {}
             }
         }
         Attempt::Failed(vec![

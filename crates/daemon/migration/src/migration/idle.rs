@@ -43,7 +43,6 @@ pub async fn handle(node: &Arc<MigrationContext>, request: IdleRequest) -> Resul
             return ask(node, &on, request::RecoverVolume { id, allow_stale_ms }).await;
         }
         IdleRequest::MoveReplica { from, to } => return ask(node, &from, request::MoveReplica(to)).await,
-        _ => return Err(ApiError::new(ErrorKind::Invalid, "this daemon doesn't know the request")),
     };
     let mut items = list(node, &from).await?;
     if let Some(id) = &moved {

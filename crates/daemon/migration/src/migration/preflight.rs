@@ -451,10 +451,11 @@ pub(crate) fn covering(storage: &JobStorage) -> FilePlan {
 /// Builds a survey from the `migd inspect` output of a shim of an earlier release.
 fn survey_of_inspection(detail: &serde_json::Value, target: &str) -> Survey {
     let reasons = detail["stay_reasons"].as_array().into_iter().flatten().filter_map(|reason| reason.as_str());
-    let mut survey = Survey::default();
-    survey.obstacles = reasons.map(|reason| legacy_obstacles::obstacle(reason, target)).collect();
-    survey.memory_bytes = detail["memory_bytes"].as_u64().unwrap_or(0);
-    survey
+    Survey {
+        obstacles: reasons.map(|reason| legacy_obstacles::obstacle(reason, target)).collect(),
+        memory_bytes: detail["memory_bytes"].as_u64().unwrap_or(0),
+        ..Default::default()
+    }
 }
 
 fn report(job: &str, from: &str, to: &str, survey: &Survey) -> MigrationCheck {

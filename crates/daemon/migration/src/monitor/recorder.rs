@@ -105,7 +105,6 @@ fn complete(mut record: MigrationRecord, duration: Duration, end: &MigrationEven
         }
         MigrationOutcome::Refused { .. } => RecordedOutcome::Refused,
         MigrationOutcome::Aborted { .. } => RecordedOutcome::Aborted,
-        _ => RecordedOutcome::Unknown,
     };
     record
 }

@@ -73,8 +73,7 @@ impl KernelGateway {
         let result = if needs.is_used || record.is_some() { self.gateway.apply(record, spec, paths) } else { Ok(()) };
         let peers = || spec.peers.iter().map(|(node, _)| node);
         let addresses = |node: &NodeAddress| [vec![node.peer.ip()], node.hops.clone()].concat();
-        let mut view = GatewayView::default();
-        view.nodes = peers().flat_map(addresses).collect();
+        let mut view = GatewayView { nodes: peers().flat_map(addresses).collect(), ..Default::default() };
         let inside = spec.jobs.iter().copied().chain(view.nodes.iter().copied().map(IpNet::from));
         let inside = inside.chain(nat.direct.iter().filter_map(|(address, length)| IpNet::new(*address, *length).ok()));
         // A node that masquerades its gateway does so for link-local servers too, as for its containers.

@@ -9,13 +9,11 @@ use super::file;
 /// The node lacks its address or an uplink. At boot, these may still appear, so the daemon should be restarted.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-#[non_exhaustive]
 pub struct NetworkNotReady(pub(super) String);
 
 /// The file, line and key of a setting that turned out to be invalid while the daemon started. A restart won't help.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-#[non_exhaustive]
 pub struct InvalidSetting(String);
 
 /// The node's name differs from that in its certificate.

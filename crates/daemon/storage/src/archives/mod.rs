@@ -131,6 +131,5 @@ fn serve(session: &Session, request: ArchiveRequest) -> Result<ArchiveOutcome, A
         ArchiveRequest::CopyIn { job, path, extract, preserve } => {
             job_files::receive(session, &job, &path, extract, preserve)
         }
-        _ => Err(ApiError::new(ErrorKind::Invalid, "this daemon doesn't know the request")),
     }
 }

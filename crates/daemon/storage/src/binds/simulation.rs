@@ -248,10 +248,12 @@ impl World {
         if to == run.node || !self.reaches(run.node, to) {
             return;
         }
-        let mut storage = JobStorage::default();
-        storage.mounts = [(&run.file, "/file"), (&run.directory, "/site")]
-            .map(|(bind, target)| Mount::new(Source::Bind(bind.clone()), target))
-            .into();
+        let mut storage = JobStorage {
+            mounts: [(&run.file, "/file"), (&run.directory, "/site")]
+                .map(|(bind, target)| Mount::new(Source::Bind(bind.clone()), target))
+                .into(),
+            ..Default::default()
+        };
         let (id, [source, target]) = (self.job.to_string(), [run.node, to].map(|node| NODES[node].to_owned()));
         let participants = Participants { job: id.clone(), source, target };
         let subject = Subject { id, started: Time::now(), participants, root: None, ignores_identity: false };

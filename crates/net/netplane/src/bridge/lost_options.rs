@@ -16,7 +16,6 @@ const SOCKETS_MAX: usize = 256;
 
 /// An option that a migration changes. It is displayed as a warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-#[non_exhaustive]
 pub enum LostOption {
     /// The kernel doesn't return the value that was set.
     #[error("the job has set {0} on a datagram socket, which is reset; reload the program if it depends on that")]

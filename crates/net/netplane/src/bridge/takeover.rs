@@ -16,7 +16,6 @@ const SEARCHES_MAX: usize = 8;
 
 /// A step of a takeover.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum TakeoverStep {
     /// Begins the takeover.
     Begin {
@@ -43,7 +42,6 @@ pub enum TakeoverStep {
 
 /// The state of a takeover after a step.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct TakeoverStatus {
     /// The required ports on which the new version doesn't listen.
     pub closed_ports: Vec<u16>,

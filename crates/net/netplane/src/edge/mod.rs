@@ -364,8 +364,7 @@ impl Edge {
         open: impl FnOnce() -> Option<Vec<FlowKey>>,
         now: Instant,
     ) -> JobNetwork {
-        let mut network = JobNetwork::default();
-        network.rules = self.rules.clone();
+        let mut network = JobNetwork { rules: self.rules.clone(), ..Default::default() };
         if is_here {
             let has_tcp = self.flows.has_tcp() || !self.rules.publish.is_empty();
             let open = has_tcp.then(open).flatten().into_iter().flatten().map(|inner| self.services.outer(inner));

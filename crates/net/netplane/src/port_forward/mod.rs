@@ -29,7 +29,6 @@ const CONNECTIONS_MAX: usize = 256;
 
 /// The reason why a port can't be forwarded.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ForwardError {
     /// No socket of the job accepts the connection.
     #[error("nothing listens on that port")]

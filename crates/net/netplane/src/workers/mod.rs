@@ -44,7 +44,6 @@ const BUSY_AFTER: u8 = 16;
 
 /// A setting of the net threads.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub enum ThreadSetting {
     /// The number for jobs without their own. The default is 1.
     Node(NetThreads),
@@ -115,11 +114,12 @@ impl Workers {
     }
 
     pub(crate) fn status(&self) -> NetThreadStatus {
-        let mut status = NetThreadStatus::default();
-        status.setting = self.job_setting.or(self.node_setting).unwrap_or_default();
-        status.running = 1 + self.pool.as_ref().map_or(0, |pool| pool.running().count());
-        status.delegated = self.delegated();
-        status
+        NetThreadStatus {
+            setting: self.job_setting.or(self.node_setting).unwrap_or_default(),
+            running: 1 + self.pool.as_ref().map_or(0, |pool| pool.running().count()),
+            delegated: self.delegated(),
+            ..Default::default()
+        }
     }
 
     pub(crate) fn set_gateways(&self, view: &GatewayView) {

@@ -50,7 +50,6 @@ const FORWARD_NAME: &str = "migd-forward";
 
 /// The required configuration of a gateway.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct GatewaySpec {
     /// The prefixes of the jobs' addresses.
     pub jobs: Vec<IpNet>,

@@ -19,7 +19,6 @@ const ROUTE_METRIC: u32 = 1;
 
 /// A published port.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PortForward {
     /// TCP or UDP, as an IP protocol number.
     pub protocol: u8,

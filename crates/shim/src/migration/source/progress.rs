@@ -56,9 +56,11 @@ impl Progress {
         let latest = std::mem::take(&mut self.copied) as f64 / seconds;
         let copy_rate = self.copy_rate.map_or(latest, |rate| rate * SMOOTHING + latest * (1.0 - SMOOTHING));
         self.copy_rate = Some(copy_rate);
-        let mut rates = Rates::default();
-        rates.bytes_per_second = Some((sent.saturating_sub(sent_before) as f64 / seconds) as u64);
-        rates.dirty_bytes_per_second = self.outlook.dirty_bytes_per_second;
+        let mut rates = Rates {
+            bytes_per_second: Some((sent.saturating_sub(sent_before) as f64 / seconds) as u64),
+            dirty_bytes_per_second: self.outlook.dirty_bytes_per_second,
+            ..Default::default()
+        };
         let percent = ((paused - paused_before).as_secs_f64() / seconds * 100.0).ceil().min(100.0) as u8;
         rates.throttle_percent = (!paused.is_zero()).then_some(percent);
         rates.time_left = Duration::try_from_secs_f64(self.outlook.bytes as f64 / copy_rate).ok();

@@ -110,7 +110,6 @@ impl Unpacker<'_> {
                 attributes.apply(directory, name, false, clear)
             }
             Kind::HardLink(target) => self.link(&parent.directory, name, &paths::clean(target)?),
-            _ => Err(invalid_data("unsupported entry type")),
         }
     }
 

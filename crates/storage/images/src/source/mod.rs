@@ -32,7 +32,6 @@ use crate::wire::{self, Blob, CHUNK_BYTES, Naming, Offer};
 
 /// Options of [`Source::open`].
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct SourceOptions {
     /// Whether a registry must use TLS with a valid certificate. The default is true.
     pub tls_verify: bool,

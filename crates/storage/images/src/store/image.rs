@@ -24,7 +24,6 @@ pub struct Image {
 
 /// An image in a listing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ImageInfo {
     /// The digest of the image's config.
     pub id: Digest,

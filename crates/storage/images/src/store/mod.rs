@@ -39,7 +39,6 @@ pub struct Store {
 /// The effect of [`Store::remove`] or [`Store::prune`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Removed {
     /// The names that were removed.
     pub untagged: Vec<String>,

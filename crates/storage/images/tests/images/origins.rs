@@ -23,8 +23,7 @@ fn a_docker_archive_keeps_its_id_names_and_health_check() {
     }
     let image = fixture.store.find("app:1").unwrap().unwrap();
     assert_eq!(image.info().created_ms, Some(1_704_067_200_500));
-    let mut check = images::Healthcheck::default();
-    check.test = vec!["CMD-SHELL".into(), "true".into()];
+    let mut check = images::Healthcheck { test: vec!["CMD-SHELL".into(), "true".into()], ..Default::default() };
     (check.interval, check.retries) = (Some(Duration::from_secs(5)), Some(2));
     let mut config = images::Config::default();
     (config.entrypoint, config.env) = (vec!["/init".into()], vec![("A".into(), "b=c".into())]);

@@ -4,7 +4,6 @@ use std::io;
 
 /// Why a tree can't be packed or unpacked.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ArchiveError {
     /// The stream can't be read or written.
     #[error(transparent)]

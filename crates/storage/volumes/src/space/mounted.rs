@@ -36,7 +36,6 @@ const SURPLUS_BLOCKS_MIN: u64 = 16_384;
 
 /// The state of a mounted managed volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum VolumeState {
     /// It accepts writes.
     Writable,

@@ -90,7 +90,6 @@ impl Collector {
                     Operation::Reallocating { range, thread } => (Actor::Thread(thread), range),
                     Operation::Changed(range) => return events.add(id(inode), range),
                     Operation::Leasing => return events.leasing.extend([id(inode)]),
-                    _ => return events.add(id(inode), WHOLE),
                 };
                 if let Some((file, range)) = unfinished.insert((*device, actor), (id(inode), range)) {
                     events.add(file, range);

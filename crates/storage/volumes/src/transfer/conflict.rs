@@ -22,7 +22,6 @@ use crate::users::User;
 
 /// Why a tree can't be copied to a target. Paths are the target's.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Conflict {
     /// This file is not known to be a version of the volume's.
     ForeignData(PathBuf),

@@ -11,7 +11,6 @@ use crate::storage::Location;
 
 /// The identity of a file in the target's copy of an image, apart from its inode number, which is always kept.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct TargetIdentity {
     /// The `st_dev` that the image has or can get; `None` if its loop device is taken.
     pub device: Option<u64>,

@@ -86,7 +86,6 @@ const CONVERGING_ROUNDS_MAX: usize = 10;
 
 /// Statistics of one round.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Round {
     /// Entries whose status the source has read.
     pub scanned: u64,

@@ -17,7 +17,6 @@ const JOURNAL_SLACK_BYTES: u64 = 64 << 20;
 
 /// How much a standby copy lacks after [`Transfer::approach_point`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Backlog {
     /// Nothing has changed since the last point, so committing it again needs no capture.
     None,

@@ -33,7 +33,6 @@ impl fmt::Debug for Id {
 
 /// An open descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Descriptor {
     /// The fd.
     pub number: RawFd,
@@ -53,7 +52,6 @@ pub struct Descriptor {
 
 /// An entry of an epoll instance's interest list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Watch {
     /// See [`Reader::are_pending`].
     pub id: Id,

@@ -19,7 +19,6 @@ const READS_MAX: usize = 256;
 
 /// A completed operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Notification<'a> {
     /// An entry was created, removed or replaced.
     Entry {

@@ -64,7 +64,6 @@ pub struct LoopDevice {
 
 /// A loop device that has a backing file, as sysfs shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Attached {
     /// The device's path.
     pub device: PathBuf,

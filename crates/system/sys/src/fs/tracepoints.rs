@@ -78,7 +78,6 @@ const PROBES: [(&CStr, &str); 10] = [
 
 /// An operation on a file. A range may exceed the bytes that change, and the file's size.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Operation {
     /// Clean pages are becoming dirty, through write(2), a mapping or anything else. Further writes to them are
     /// reported only after they have been written back.

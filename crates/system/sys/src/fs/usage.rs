@@ -8,7 +8,6 @@ use crate::errno::check;
 
 /// The free blocks and inodes of a file system.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Free {
     /// `f_bfree` of statfs(2), modulo 2^32.
     pub blocks: u64,

@@ -34,8 +34,6 @@ const MESSAGE_BYTES: usize = 32;
 
 /// A message from the kernel. The thread that caused it is blocked until it is read, or for a fault, resolved.
 #[derive(Debug)]
-#[non_exhaustive]
-#[allow(missing_docs, reason = "the fields are addresses and lengths in bytes")]
 pub enum Event {
     /// A thread accessed the absent page at this address.
     Fault { address: u64 },
@@ -51,7 +49,6 @@ pub enum Event {
 
 /// Why a page wasn't supplied.
 #[derive(Debug)]
-#[non_exhaustive]
 pub enum Refusal {
     /// The mappings are changing, or memory is short. Read the events, and retry.
     Changing,

@@ -128,7 +128,6 @@ impl Memory {
 }
 
 /// Whether `vm.overcommit_memory` is 2, so that all private writable memory counts against the commit limit.
-#[doc(hidden)]
 pub fn is_overcommit_strict() -> bool {
     std::fs::read("/proc/sys/vm/overcommit_memory").is_ok_and(|mode| mode.starts_with(b"2"))
 }

@@ -105,7 +105,6 @@ pub type ResourceLimits = [Option<(u64, u64)>; 16];
 
 /// Further settings of a [`Launch`].
 #[derive(Clone, Copy, Debug, Default)]
-#[non_exhaustive]
 pub struct LaunchOptions {
     /// Whether standard input becomes the controlling terminal of the new session.
     pub controlling_terminal: bool,

@@ -13,7 +13,6 @@ pub struct Registers(pub [u64; 27]);
 
 /// Indices into [`Registers`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)]
 #[repr(usize)]
 pub enum Register {
     R15,

@@ -234,7 +234,6 @@ pub fn send_with_descriptors(fd: BorrowedFd<'_>, data: &[u8], descriptors: &[Raw
 }
 
 /// Receives data with its descriptors, which are close-on-exec. The kernel drops those that exceed `RLIMIT_NOFILE`.
-#[doc(hidden)]
 pub fn receive_with_descriptors(fd: BorrowedFd<'_>, data: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
     let mut control = Control([0; 2048]);
     loop {

@@ -16,7 +16,6 @@ const SND_WND: usize = 228;
 
 /// A part of `TCP_INFO`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SenderInfo {
     /// The bytes that the peer has acknowledged so far.
     pub bytes_acked: u64,

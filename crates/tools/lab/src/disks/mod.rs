@@ -41,7 +41,6 @@ const NONE: Option<&str> = None;
 /// The kind of storage that lab nodes have.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Disks {
     /// Each node has its own /tmp, /run, /var, /srv and /dev/log, on a newly formatted disk
     Separate,
@@ -54,7 +53,6 @@ pub enum Disks {
 
 /// The storage of a lab's nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Storage {
     /// The kind of the disks.
     pub disks: Disks,

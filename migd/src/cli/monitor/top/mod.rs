@@ -105,9 +105,11 @@ async fn interact(
 }
 
 async fn fetch(client: &Client) -> anyhow::Result<Figures> {
-    let mut recent = HistoryQuery::default();
-    recent.since_ms = Some(api::unix_ms().saturating_sub(RECENT_MS));
-    recent.last = Some(screen::MIGRATIONS_MAX);
+    let mut recent = HistoryQuery {
+        since_ms: Some(api::unix_ms().saturating_sub(RECENT_MS)),
+        last: Some(screen::MIGRATIONS_MAX),
+        ..Default::default()
+    };
     let (stats, recent) = (request::Stats::new(), request::History::new(recent));
     let both = async { tokio::try_join!(client.call(&stats), client.call(&recent)) };
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, both).await;

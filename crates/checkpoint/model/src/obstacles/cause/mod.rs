@@ -12,8 +12,6 @@ use std::path::PathBuf;
 ///
 /// A `host_pid` is the PID, on the job's node, of a process in the namespace concerned.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-#[expect(missing_docs, reason = "the message of each variant documents it and its fields")]
 pub enum Cause {
     // Processes and threads.
     #[error("its parent process is outside the job")]
@@ -230,7 +228,6 @@ pub enum Cause {
 
 /// A resource that two processes share although they aren't threads of one process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SharedResource {
     /// `CLONE_VM`
     Memory,
@@ -252,7 +249,6 @@ impl fmt::Display for SharedResource {
 
 /// An attribute that the target sets when it creates a process, and can't change afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ProcessAttribute {
     /// Its parent.
     Parent,
@@ -286,7 +282,6 @@ impl fmt::Display for ProcessAttribute {
 
 /// A kind of memory that can't be migrated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum UnsupportedMemory {
     /// A device's memory.
     Device,
@@ -311,7 +306,6 @@ pub enum UnsupportedMemory {
 }
 
 impl UnsupportedMemory {
-    #[doc(hidden)]
     pub fn message(self) -> &'static str {
         match self {
             UnsupportedMemory::Device => "device memory belongs to the node",
@@ -330,7 +324,6 @@ impl UnsupportedMemory {
 
 /// The address of a Unix socket; see unix(7).
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum UnixAddress {
     /// The path that the socket was bound to.
     Path(PathBuf),

@@ -12,7 +12,6 @@ pub use checkpoint_sandbox::mounts::tmpfs::devices;
 
 /// A tmpfs whose contents migrate with the job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct OfferedTmpfs {
     /// Its mount point in the job.
     pub place: ByteBuf,

@@ -62,7 +62,6 @@ pub async fn handle(node: &Arc<NetworkContext>, request: GatewayRequest) -> Resu
             through_node.sort_by(|a, b| a.job.cmp(&b.job));
             respond::<api::request::Connections>(through_node)
         }
-        _ => Err(ApiError::new(ErrorKind::Invalid, "the daemon doesn't support this request")),
     }
 }
 

@@ -26,7 +26,6 @@ pub use self::shared::Shared;
 pub(crate) const MARK: i32 = 0x6d69_6764;
 
 /// Embeds the object that was compiled from `bpf/NAME.bpf.c` of the calling crate, and returns its [`Loader`].
-#[doc(hidden)]
 #[macro_export]
 macro_rules! bpf_loader {
     ($name:literal) => {

@@ -158,7 +158,6 @@ impl Object {
     }
 
     /// For tests: runs an `sk_lookup` program on a `struct bpf_sk_lookup`, and returns its verdict.
-    #[doc(hidden)]
     pub fn run_socket_lookup(&self, name: &str, request: &mut [u8]) -> io::Result<i32> {
         self.program(name)?.run_on_context(request)
     }

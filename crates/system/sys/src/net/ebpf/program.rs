@@ -211,7 +211,6 @@ impl Program {
 ///
 /// # Errors
 /// As bpf(2).
-#[doc(hidden)]
 pub fn run_on_frame(program: impl AsFd, frame: &[u8], mark: u32) -> io::Result<(i32, Vec<u8>)> {
     // The start of `struct __sk_buff`.
     let (context, mut output) = ([0, 0, mark], vec![0_u8; frame.len() + 256]);

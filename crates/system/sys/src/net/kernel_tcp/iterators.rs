@@ -27,7 +27,6 @@ struct Header {
 
 /// A socket in a process's descriptor table.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct SocketDescriptor {
     /// The descriptor.
     pub number: RawFd,

@@ -37,7 +37,6 @@ impl From<SocketAddress> for u64 {
 
 /// The holder of a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Role {
     /// A file with this inode.
     Open(u64),
@@ -53,8 +52,6 @@ pub enum Role {
 
 /// A connection's variables, with the names and meanings of `struct tcp_sock`. A request has those of the connection that it becomes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-#[allow(missing_docs)]
 pub struct Variables {
     pub snd_una: u32,
     pub snd_nxt: u32,
@@ -98,7 +95,6 @@ pub struct Variables {
 
 /// A TCP socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Record {
     /// The socket's identity.
     pub address: SocketAddress,

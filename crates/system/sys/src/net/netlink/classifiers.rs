@@ -32,7 +32,6 @@ const HANDLE: u32 = 1;
 /// A hook of the clsact qdisc.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
-#[non_exhaustive]
 pub enum TcHook {
     /// Received packets.
     Ingress = INGRESS,

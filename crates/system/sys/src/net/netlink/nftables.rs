@@ -29,7 +29,6 @@ const RECORD_LIFETIME_MS: u64 = 2000;
 
 /// The point at which a base chain sees packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Hook {
     /// The first packet of each connection, before routing.
     DestinationNat,
@@ -52,7 +51,6 @@ pub enum Hook {
 
 /// A chain, whose policy is to accept.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Chain {
     /// Its name.
     pub name: String,

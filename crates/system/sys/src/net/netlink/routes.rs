@@ -17,7 +17,6 @@ const RTA_VIA: u16 = 18;
 
 /// The path that this machine's own packets to an address take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Path {
     /// The index of the outgoing device.
     pub device: u32,

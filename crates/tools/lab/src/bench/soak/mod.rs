@@ -185,8 +185,10 @@ impl Tour<'_> {
         let number = self.starts.len();
         self.starts.push(Instant::now());
         let [from, to] = [number, number + 1].map(|index| NODES[index % NODES.len()]);
-        let mut options = MigrationOptions::default();
-        options.tcp = self.alternate_engines.then_some(ENGINES[(number + 1) % ENGINES.len()]);
+        let mut options = MigrationOptions {
+            tcp: self.alternate_engines.then_some(ENGINES[(number + 1) % ENGINES.len()]),
+            ..Default::default()
+        };
         let migration = format!("migration {} from {from} to {to}", number + 1);
         let outcome = self.testbed.lab().outcome(JOB, from, to, options).context(migration.clone())?;
         ensure!(matches!(outcome, MigrationOutcome::Moved(_)), "{migration} ended with {outcome:?}");
