@@ -52,12 +52,12 @@ pub use wire::base64_bytes;
 pub use wire::frame;
 
 pub use cluster::addresses::{
-    AddressList, AddressRequest, BlockList, BlockView, CheckFinding, CheckReport, ForgottenNode, PrefixView,
-    ReservationView, RestartedJob, WaitingJob,
+    AddressList, BlockList, BlockView, CheckFinding, CheckReport, ForgottenNode, PrefixView, ReservationView,
+    RestartedJob, WaitingJob,
 };
 pub use cluster::backup::{BACKUP_FORMAT, Backup, BackupRecord};
 pub use cluster::balancing::{
-    BalanceDecision, BalanceMode, BalanceReport, BalanceRequest, BalanceSetting, DecisionState, NodeBalance, StayingJob,
+    BalanceDecision, BalanceMode, BalanceReport, BalanceSetting, DecisionState, NodeBalance, StayingJob,
 };
 pub use cluster::doctor::{DoctorReport, Finding, Prevented};
 pub use cluster::drain::{
@@ -65,11 +65,11 @@ pub use cluster::drain::{
     IdleRequest,
 };
 pub use cluster::events::{Event, EventBatch, EventCursor, EventQuery};
-pub use cluster::membership::{Expelled, MembershipRequest, NewToken, Secured, TokenView};
-pub use cluster::placement::{BEST_NODE, DisplacedJob, PlacementRequest};
+pub use cluster::membership::{Expelled, NewToken, Secured, TokenView};
+pub use cluster::placement::{BEST_NODE, DisplacedJob};
 pub use cluster::redundancy::{SinglePoint, StoreTakeover};
 pub use jobs::checkpoint::{CheckpointBegun, CheckpointSummary, RestoreBegun, RestoreRequest, RestoreSummary};
-pub use jobs::container::{ContainerFile, ContainerOptions, ImageRef, ImageRequest};
+pub use jobs::container::{ContainerFile, ContainerOptions, ImageRef, ImageRemoval};
 pub use jobs::definition::JobDefinition;
 pub use jobs::lifecycle::{
     ConstraintUpdate, JobUpdate, Lifecycle, LifecycleRequest, Recovery, Relabeling, RestartPolicy, StopOptions,
@@ -97,8 +97,7 @@ pub use migration::{
 pub use net::host_names::{ExtraHost, HostName};
 pub use net::net_threads::{NetThreadStatus, NetThreads};
 pub use net::network::{
-    AllowRule, ConnectionCounts, GatewayConnections, GatewayRequest, GatewayView, JobNetwork, NetworkRules,
-    PublishedPort,
+    AllowRule, ConnectionCounts, GatewayConnections, GatewayView, JobNetwork, NetworkRules, PublishedPort,
 };
 pub use net::network_policy::{NetworkPolicy, PolicyRequest, PolicyRule, PortRange};
 pub use net::tcp_engine::TcpEngine;
@@ -115,9 +114,9 @@ pub use process::seccomp::Seccomp;
 pub use process::signal::parse_signal;
 pub use process::streams::{AttachEvent, AttachInput, CaptureEvent, FirstReader, Output, ReaderId};
 pub use requests::client::{Client, ClientError};
-pub use requests::daemon::{DaemonRequest, JobOwner, JobResponse, ResolvedMove, StoreMigrationReport, TransferReply};
 pub use requests::encoding::AnyShimRequest;
-pub use requests::request::Request;
+pub use requests::request::{DaemonRequest, Request};
+pub use requests::responses::{JobOwner, JobResponse, ResolvedMove, StoreMigrationReport, TransferReply};
 pub use requests::shim::{
     EnvironmentFile, LogRequest, OpenFile, ShimEvent, ShimReport, ShimRequest, ShimState, ShimStatus, shim_listener,
 };

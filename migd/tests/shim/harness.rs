@@ -102,7 +102,7 @@ impl FakeStore {
         stream.read_exact(&mut header)?;
         let mut body = vec![0; frame::body_length(header)?];
         stream.read_exact(&mut body)?;
-        let request: DaemonRequest = frame::decode(&body)?;
+        let request = DaemonRequest::decode(&body)?;
         if request == DaemonRequest::Hold {
             return self.converse(stream);
         }

@@ -5,56 +5,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// A request about the cluster's addresses. Each variant names its reply.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum AddressRequest {
-    /// Lists the prefixes, the used addresses and the reservations. Reply: [`AddressList`].
-    List,
-    /// Lists the leased blocks. Reply: [`BlockList`].
-    Blocks,
-    /// Creates a reservation. Reply: [`ReservationView`].
-    Reserve {
-        /// Name of the reservation.
-        name: String,
-        /// The addresses to reserve, at most one per family. A free address is picked for each missing family.
-        addresses: Vec<IpAddr>,
-    },
-    /// Releases a reservation. Reply: the former [`ReservationView`].
-    ReleaseReservation {
-        /// Its name.
-        name: String,
-    },
-    /// Releases a block's lease. Reply: the former [`BlockView`].
-    ReleaseBlock {
-        /// The block.
-        block: IpNet,
-    },
-    /// Removes a node and releases its blocks. Reply: [`ForgottenNode`].
-    ForgetNode {
-        /// Its name.
-        node: String,
-        /// The operator confirms that none of the node's jobs still runs.
-        gone: bool,
-    },
-    /// Adds a prefix. Reply: `Vec<PrefixView>`, all the cluster's prefixes.
-    AddPrefix {
-        /// The prefix.
-        net: IpNet,
-    },
-    /// Checks the store's records for consistency. Reply: [`CheckReport`].
-    Check {
-        /// Whether to repair leaked addresses and names.
-        repair: bool,
-    },
-    /// Removes a prefix of which no address is in use or reserved. Reply: `Vec<PrefixView>`, the remaining prefixes.
-    RemovePrefix {
-        /// The prefix.
-        net: IpNet,
-    },
-}
-
-/// Response to [`AddressRequest::ForgetNode`].
+/// Response to [`crate::request::ForgetNode`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForgottenNode {
     /// The node's blocks and jobs, which were released.
@@ -116,7 +67,7 @@ pub struct ReservationView {
     pub job: Option<String>,
 }
 
-/// Response to [`AddressRequest::List`].
+/// Response to [`crate::request::Addresses`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressList {
     /// The cluster's prefixes.
@@ -144,7 +95,7 @@ pub struct BlockView {
     pub free: usize,
 }
 
-/// Response to [`AddressRequest::Blocks`].
+/// Response to [`crate::request::Blocks`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockList {
     /// The prefixes that the blocks belong to.
@@ -153,7 +104,7 @@ pub struct BlockList {
     pub blocks: Vec<BlockView>,
 }
 
-/// Response to [`AddressRequest::Check`].
+/// Response to [`crate::request::CheckStore`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckReport {
     /// The store revision that was checked.

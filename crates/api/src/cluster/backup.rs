@@ -7,7 +7,7 @@ use crate::wire::base64_bytes;
 /// The format version of [`Backup`] that this release writes. It also reads all earlier versions.
 pub const BACKUP_FORMAT: u32 = 1;
 
-/// A backup of the cluster store and the CA key. Response to [`crate::DaemonRequest::Backup`].
+/// A backup of the cluster store and the CA key. Response to [`crate::request::BackUp`].
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
     /// [`BACKUP_FORMAT`].

@@ -9,33 +9,6 @@ use serde::{Deserialize, Serialize};
 use crate::migration::limits::RequestedLimits;
 use crate::wire::micros;
 
-/// A request about balancing. Any node serves it for the whole cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum BalanceRequest {
-    /// Replaces the cluster's setting. Reply: `()`.
-    Set(BalanceSetting),
-    /// Balances the cluster until no node has anything to move. Reply: [`BalanceReport`] with the decisions of this
-    /// pass, once it has ended.
-    Once {
-        /// The policy, if it is not that of the cluster's setting.
-        policy: Option<PolicyName>,
-        /// The limits that override those of the cluster's setting.
-        limits: RequestedLimits,
-        /// Whether only to report the decisions.
-        dry_run: bool,
-    },
-    /// Reply: [`BalanceReport`] with each node's recent decisions.
-    Status,
-    /// Marks a node as lent, or removes the mark. Reply: `bool`, whether it was lent before.
-    Lend {
-        /// The node's name.
-        node: String,
-        /// The terms; `None` removes the mark.
-        loan: Option<Loan>,
-    },
-}
-
 /// Whether a cluster balances itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

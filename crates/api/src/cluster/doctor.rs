@@ -47,7 +47,7 @@ pub enum Prevented {
     Move,
 }
 
-/// Response to [`crate::DaemonRequest::Doctor`].
+/// Response to [`crate::request::Doctor`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DoctorReport {
     /// The node's name; `None` if no daemon responds and no node was specified.

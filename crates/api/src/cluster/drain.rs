@@ -20,7 +20,7 @@ pub struct DrainRequest {
     pub until_boot: bool,
 }
 
-/// Response to [`crate::DaemonRequest::Drain`].
+/// Response to [`crate::request::Drain`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainReport {
     /// The node.

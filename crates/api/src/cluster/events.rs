@@ -92,7 +92,7 @@ pub struct EventQuery {
     pub cursors: BTreeMap<String, EventCursor>,
 }
 
-/// An item of the stream that follows [`crate::DaemonRequest::Events`].
+/// An item of the stream that follows [`crate::request::Events`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EventBatch {

@@ -4,37 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// A request about the cluster's membership. Requests about join tokens require a node that has the CA key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum MembershipRequest {
-    /// Creates a join token. Reply: [`NewToken`].
-    MakeToken {
-        /// The token's lifetime in seconds.
-        valid_s: u64,
-        /// The existing node that the joining machine replaces.
-        replaces: Option<String>,
-    },
-    /// Lists the valid join tokens. Reply: `Vec<TokenView>`.
-    Tokens,
-    /// Revokes a join token before it expires. Reply: `()`.
-    WithdrawToken {
-        /// See [`TokenView::id`].
-        id: String,
-    },
-    /// Expels a node and revokes its key. Reply: [`Expelled`].
-    Expel {
-        /// The node.
-        node: String,
-    },
-    /// Issues a certificate to each node, then rejects peers without one. Reply: [`Secured`].
-    Secure {
-        /// Whether to proceed even if some nodes are unreachable.
-        without_absent: bool,
-    },
-}
-
-/// Response to [`MembershipRequest::MakeToken`].
+/// Response to [`crate::request::CreateToken`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewToken {
     /// The token.
@@ -61,7 +31,7 @@ pub struct TokenView {
     pub joined: Vec<String>,
 }
 
-/// Response to [`MembershipRequest::Expel`].
+/// Response to [`crate::request::Expel`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expelled {
     /// The node.
@@ -70,7 +40,7 @@ pub struct Expelled {
     pub jobs: Vec<String>,
 }
 
-/// Response to [`MembershipRequest::Secure`].
+/// Response to [`crate::request::Secure`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secured {
     /// The nodes that have a certificate.

@@ -26,7 +26,7 @@ impl SinglePoint {
     }
 }
 
-/// Response to [`crate::PlacementRequest::TakeOverStore`].
+/// Response to [`crate::request::TakeOverStore`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreTakeover {
     /// The node that serves the store now.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::jobs::status::JobView;
 use crate::process::job::JobSpec;
 
-/// The first response to [`crate::DaemonRequest::Checkpoint`]. The job's node is the initiating side of the connection
+/// The first response to [`crate::request::Checkpoint`]. The job's node is the initiating side of the connection
 /// that is passed with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointBegun {
@@ -37,7 +37,7 @@ pub struct RestoreRequest {
     pub node: Option<String>,
 }
 
-/// Response to [`crate::DaemonRequest::Restore`]. A connection to the receiving shim is passed with it; the client is
+/// Response to [`crate::request::Restore`]. A connection to the receiving shim is passed with it; the client is
 /// its initiating side.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreBegun {
@@ -45,7 +45,7 @@ pub struct RestoreBegun {
     pub record: JobRecord,
     /// The node where it is to run.
     pub node: String,
-    /// Whether the record was created for this restore. If the restore fails, [`crate::DaemonRequest::GiveUpRestore`]
+    /// Whether the record was created for this restore. If the restore fails, [`crate::request::ReleaseCheckpoint`]
     /// then deletes it.
     pub is_new: bool,
     /// The connection's key, if it is encrypted.

@@ -133,34 +133,19 @@ pub struct ContainerFile {
     pub mode: u32,
 }
 
-/// Requests about the images of the node that receives them. The replies' types are those of the crate `images`.
+/// Which images to remove from a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ImageRequest {
-    /// Reply: `Vec<ImageInfo>`.
-    List,
-    /// Looks up a name, an ID or an ID prefix. Reply: `Option<ImageInfo>`.
-    Find(String),
-    /// Stores an image. Reply: `()`. The client then sends `()` with a stream socket, and calls `images::send` on its
-    /// other end. Second reply: `ImageInfo`.
-    Receive,
-    /// Lets containers of this node use another program's unpacked layers as an image. A migration doesn't copy such an
-    /// image, so the target must have borrowed it too. Reply: `()`.
-    Borrow {
-        /// A SHA-256 digest that identifies the content, such as a chain ID.
-        id: String,
-        /// Directories in overlayfs format, bottom first.
-        layers: Vec<PathBuf>,
-    },
-    /// Removes a name, and the image with its last one. Reply: `Removed`.
+pub enum ImageRemoval {
+    /// Removes a name, and the image with its last one.
     Remove(String),
-    /// Removes the images without a name that no job uses. Reply: `Removed`.
+    /// Removes the images without a name that no job uses.
     Prune {
         /// Whether to remove those with a name too.
         all: bool,
     },
     /// Replies as a removal or a prune would, and changes nothing.
-    DryRun(Box<ImageRequest>),
+    DryRun(Box<ImageRemoval>),
     /// Lets a removal disregard the jobs that aren't on this node.
-    Force(Box<ImageRequest>),
+    Force(Box<ImageRemoval>),
 }

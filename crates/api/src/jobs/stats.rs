@@ -3,7 +3,7 @@
 use balance::load::{JobLoad, NodeLoad};
 use serde::{Deserialize, Serialize};
 
-/// Response to [`crate::DaemonRequest::Stats`].
+/// Response to [`crate::request::Stats`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterStats {

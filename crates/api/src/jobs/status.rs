@@ -230,7 +230,7 @@ impl<T> std::ops::Deref for JobEntry<T> {
     }
 }
 
-/// Response to [`crate::DaemonRequest::Jobs`].
+/// Response to [`crate::request::Jobs`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobListing {
     /// The jobs of the cluster.
@@ -242,7 +242,7 @@ pub struct JobListing {
     pub lost: Vec<String>,
 }
 
-/// Response to [`crate::DaemonRequest::Lifecycle`].
+/// Response to [`crate::request::Lifecycle`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LifecycleReport {
     /// The job after the operation.
@@ -307,7 +307,7 @@ pub enum NodeRoute {
     Tunnel,
 }
 
-/// Response to [`crate::DaemonRequest::Nodes`].
+/// Response to [`crate::request::Nodes`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeList {
     /// The nodes.
@@ -316,7 +316,7 @@ pub struct NodeList {
     pub warnings: Vec<String>,
 }
 
-/// Response to [`crate::DaemonRequest::Inspect`].
+/// Response to [`crate::request::Inspect`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobInspection {
     /// As in the listing.
@@ -328,7 +328,7 @@ pub struct JobInspection {
     pub detail: Option<serde_json::Value>,
 }
 
-/// Response to [`crate::DaemonRequest::Sockets`].
+/// The result of `migd sockets`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SocketListing {
     /// Name of the job.

@@ -384,11 +384,6 @@ pub enum VolumeRequest {
     Force(Box<VolumeRequest>),
     /// Makes a new volume take its whole size on the disk.
     Preallocate(Box<VolumeRequest>),
-    /// Sent by a shim that waits for a round of files. Reply: the bytes that the transfer's connections have carried.
-    Progress {
-        /// The job's full ID.
-        job: String,
-    },
 }
 
 /// Volumes with their copies.

@@ -1,7 +1,7 @@
 //! Upgrades, which replace the processes of a running job without refusing a connection.
 //!
 //! The job's shim conducts an upgrade, so it goes on if the client or a daemon disappears. A client starts it with
-//! [`crate::DaemonRequest::Upgrade`], and follows it through [`crate::DaemonRequest::Ask`].
+//! [`crate::request::Upgrade`], and follows it through [`crate::request::Ask`].
 
 use std::{fs, io};
 
@@ -179,7 +179,7 @@ impl UpgradeOptions {
     }
 }
 
-/// Response to [`crate::DaemonRequest::Upgrade`].
+/// Response to [`crate::request::Upgrade`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeBegun {
     /// The job's name.

@@ -139,7 +139,7 @@ pub struct HistoryQuery {
     pub last: Option<usize>,
 }
 
-/// Response to [`crate::DaemonRequest::History`].
+/// Response to [`crate::request::History`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MigrationHistory {

@@ -367,7 +367,7 @@ pub enum DepartureRequest {
     /// Describes the running job. Only the plan's `covered` and `close_sockets` are used. Reply: [`Survey`].
     Survey(FilePlan),
     /// As [`crate::ShimRequest::MoveOut`], with a plan. Once the job is paused, the shim sends
-    /// [`crate::DaemonRequest::LastFiles`] if the plan has a last round, and [`crate::DaemonRequest::LateFiles`] for
+    /// [`crate::request::LastFiles`] if the plan has a last round, and [`crate::request::LateFiles`] for
     /// files that the plan lacks.
     Depart {
         /// The target.
@@ -476,7 +476,7 @@ pub enum Checker {
     /// The daemons.
     Daemons,
     /// The target's shim and daemon, when a checkpoint is restored. The source's shim reports all files to its daemon
-    /// with [`crate::DaemonRequest::LateFiles`].
+    /// with [`crate::request::LateFiles`].
     Restore,
 }
 

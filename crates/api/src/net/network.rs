@@ -16,21 +16,6 @@ use crate::net::network_policy::NetworkPolicy;
 use crate::net::transport::Transport;
 use crate::net::virtual_services::ServiceTable;
 
-/// A request about the cluster's gateways. Each variant names its reply.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum GatewayRequest {
-    /// Turns the translation of outgoing connections on or off, or only reads the setting. Reply: `bool`.
-    Nat(Option<bool>),
-    /// Lists the published ports with their jobs' IDs, as last read from the store. Reply: `Vec<(String, PublishedPort)>`.
-    Ports,
-    /// Lists the connections that pass through a node's gateway. Reply: `Vec<GatewayConnections>`.
-    Connections {
-        /// The node's name.
-        node: String,
-    },
-}
-
 /// A port of every node that leads to a job's port: `[[ADDRESS:]NODE_PORT:]PORT[/tcp|/udp]`. The ports may be
 /// ranges such as `8000-8010`, which [`NetworkRules::new`] expands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

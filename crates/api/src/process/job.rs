@@ -75,7 +75,7 @@ pub struct JobFile {
     pub receive: bool,
     /// The network interfaces on which the job's addresses are announced.
     pub uplinks: Vec<String>,
-    /// The daemon's control socket, for [`crate::DaemonRequest::Transfer`] and [`crate::DaemonRequest::JobExited`].
+    /// The daemon's control socket, for [`crate::request::Transfer`] and [`crate::request::JobExited`].
     pub control: std::path::PathBuf,
 }
 

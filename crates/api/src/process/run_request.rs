@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::process::isolation::{Isolation, names_only};
 
 /// A job to start.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunRequest {
     /// The job's name; by default derived from the program's name.
     pub name: Option<String>,

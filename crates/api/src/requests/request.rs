@@ -1,6 +1,10 @@
-//! One request to a daemon for each operation, with the type of its response.
+//! The requests to a daemon, each with the type of its response.
 //!
-//! Each is sent as a [`DaemonRequest`], whose variants describe the arguments.
+//! A request is a struct for its sender, and the variant of [`DaemonRequest`] with the same name for the daemon. It is
+//! the first frame on a connection to `control.sock`. `job` is a job's name, ID or unique ID prefix, and a `node` that
+//! is `None` means the node that receives the request.
+//!
+//! The serialized names are part of the format. A name with a slash is [nested](super::encoding) on the wire.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,8 +15,8 @@ use host::job_log::{Cursor, Times};
 use identity::{Fingerprint, LinkKey};
 use images::{ImageInfo, Removed};
 use ipnet::IpNet;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::jobs::stats::ClusterStats;
@@ -29,215 +33,229 @@ pub trait Request {
     fn message(&self) -> &DaemonRequest;
 }
 
-/// Encodes the response to a `Q`, for a handler of several requests.
-///
-/// # Errors
-/// If JSON can't represent it.
-pub fn respond<Q: Request>(response: Q::Response) -> Result<Value, ApiError> {
-    host::json::to_value(response).map_err(ApiError::internal)
-}
-
 macro_rules! requests {
-    ($($(#[$doc:meta])* $name:ident($($argument:ident: $type:ty),*) -> $response:ty = $message:expr;)*) => {$(
-        $(#[$doc])*
-        #[derive(Debug, Clone)]
-        pub struct $name(DaemonRequest);
-
-        #[allow(clippy::new_without_default)]
-        impl $name {
-            /// Creates the request.
-            pub fn new($($argument: $type),*) -> Self {
-                Self($message)
-            }
+    ($(
+        $(#[$doc:meta])* $name:ident $(as $wire:literal)?
+        $({ $($(#[$attribute:meta])* $field:ident: $type:ty),* })? $(($($item:ident: $item_type:ty),*))?
+        -> $response:ty,
+    )*) => {
+        /// Any request to a daemon.
+        #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(rename_all = "snake_case")]
+        pub enum DaemonRequest {
+            $($(#[serde(rename = $wire)])? $name $({ $($(#[$attribute])* $field: $type),* })? $(($($item_type),*))?,)*
         }
 
-        impl Request for $name {
-            type Response = $response;
+        /// The serialized names that differ from those of the variants.
+        pub(super) const WIRE_NAMES: &[&str] = &[$($($wire,)?)*];
 
-            fn message(&self) -> &DaemonRequest {
-                &self.0
+        $(
+            $(#[$doc])*
+            #[derive(Debug, Clone)]
+            pub struct $name(DaemonRequest);
+
+            #[allow(clippy::new_without_default)]
+            impl $name {
+                pub fn new($($($field: $type),*)? $($($item: $item_type),*)?) -> Self {
+                    Self(DaemonRequest::$name $({ $($field),* })? $(($($item),*))?)
+                }
             }
-        }
-    )*};
+
+            impl Request for $name {
+                type Response = $response;
+
+                fn message(&self) -> &DaemonRequest {
+                    &self.0
+                }
+            }
+        )*
+    };
 }
 
 requests! {
-    /// Reports the daemon's status.
-    Status() -> DaemonStatus = DaemonRequest::Status;
-    /// Lists the cluster's nodes.
-    Nodes() -> NodeList = DaemonRequest::Nodes;
+    // The state of the cluster.
+    Status -> DaemonStatus,
+    Nodes -> NodeList,
     /// Lists the cluster's jobs; with `all`, also those that have exited.
-    Jobs(all: bool) -> JobListing = DaemonRequest::Jobs { all };
+    Jobs { all: bool } -> JobListing,
     /// Reports the load of all nodes and jobs.
-    Stats() -> ClusterStats = DaemonRequest::Stats;
+    Stats -> ClusterStats,
     /// Checks a node for problems.
-    Doctor(node: Option<String>) -> DoctorReport = DaemonRequest::Doctor { node };
+    Doctor { node: Option<String> } -> DoctorReport,
     /// Lists the cluster's migrations.
-    History(query: HistoryQuery) -> MigrationHistory = DaemonRequest::History(query);
-    /// Streams [`EventBatch`]es.
-    Events(query: EventQuery) -> () = DaemonRequest::Events(query);
+    History(query: HistoryQuery) -> MigrationHistory,
+    /// An [`EventBatch`] with the past events follows the response, and further ones if the query asks for them.
+    Events(query: EventQuery) -> (),
 
-    /// Starts a job.
-    Run(definition: JobDefinition) -> JobView = DaemonRequest::run(definition);
-    /// Describes a job in detail.
-    Inspect(job: String) -> JobEntry<JobInspection> = DaemonRequest::Inspect { job };
-    /// Forwards a request to a job's shim.
-    Ask(job: String, question: Value) -> JobResponse = DaemonRequest::Ask { job, question };
-    /// Sends a signal to a job.
-    Kill(job: String, signal: i32) -> () = DaemonRequest::Kill { job, signal };
+    // Jobs.
+    /// Starts a job, and responds once its program has been executed.
+    Run as "run_defined" (definition: Box<JobDefinition>) -> JobView,
+    Inspect { job: String } -> JobEntry<JobInspection>,
+    /// Forwards a [`ShimRequest`] that has a single response to the job's shim. The daemon doesn't decode it.
+    Ask { job: String, question: Value } -> JobResponse,
+    Kill { job: String, signal: i32 } -> (),
     /// Removes a job that has exited.
-    Remove(job: String) -> () = DaemonRequest::Remove { job };
+    Remove { job: String } -> (),
     /// Stops, starts or updates a job.
-    Lifecycle(job: String, request: LifecycleRequest) -> LifecycleReport = DaemonRequest::Lifecycle { job, request };
+    Lifecycle { job: String, request: LifecycleRequest } -> LifecycleReport,
     /// Begins to replace a job's processes.
-    Upgrade(job: String, options: Box<UpgradeOptions>) -> UpgradeBegun = DaemonRequest::Upgrade { job, options };
-    /// Streams [`AttachEvent`]s until the job exits.
-    Attach(job: String, from_offset: u64, input: bool) -> JobView = DaemonRequest::Attach { job, from_offset, input };
-    /// Streams a job's log as [`AttachEvent`]s.
-    Logs(job: String, follow: bool, tail: Option<u64>) -> JobView = DaemonRequest::Logs { job, follow, tail };
+    Upgrade { job: String, options: Box<UpgradeOptions> } -> UpgradeBegun,
+    /// [`AttachEvent`]s follow the response, from this byte of the output until the job exits. The stream continues
+    /// across migrations, so [`AttachEvent::Moved`] is only informational. With `input`, the client sends
+    /// [`AttachInput`] frames.
+    Attach { job: String, from_offset: u64, input: bool } -> JobView,
+    /// As [`Attach`], for the job's whole log or its last `tail` lines.
+    Logs { job: String, follow: bool, tail: Option<u64> } -> JobView,
     /// Looks up when a job wrote its output.
-    LogTimes(job: String, from: Cursor) -> Times = DaemonRequest::LogTimes { job, from };
-    /// Streams [`CaptureEvent`]s until the job exits.
-    Capture(job: String, number: u64, snap_length: u32) -> JobView =
-        DaemonRequest::Capture { job, number, snap_length };
-    /// Starts or resumes a command in a job.
-    Exec(job: String, request: ExecRequest) -> ExecReply = DaemonRequest::Exec { job, request };
-    /// Connects to a port on a job's loopback, and returns the job's name.
-    PortForward(job: String, port: Option<u16>) -> String = DaemonRequest::PortForward { job, port };
+    LogTimes { job: String, from: Cursor } -> Times,
+    /// [`CaptureEvent`]s follow the response until the job exits. The client chooses a unique `number`, under which the
+    /// capture continues after a migration.
+    Capture { job: String, number: u64, snap_length: u32 } -> JobView,
+    /// Starts or resumes a command in a job, or resizes the job's terminal.
+    Exec { job: String, request: ExecRequest } -> ExecReply,
+    /// Connects to a TCP port on a job's loopback. Responds with the job's name, and passes a socket that
+    /// [carries the connection](port_forward). Without a port, it only checks that the job's ports can be forwarded.
+    PortForward { job: String, port: Option<u16> } -> String,
 
-    /// Migrates a job, and streams [`MigrationEvent`]s.
-    Migrate(job: String, node: String, options: MigrationOptions) -> JobView =
-        DaemonRequest::migrate(job, node, options);
-    /// A dry run of [`Migrate`].
-    CheckMigration(job: String, node: String, options: MigrationOptions) -> MigrationCheck =
-        DaemonRequest::CheckMigration { job, node, options };
-    /// Aborts a job's migration.
-    CancelMigration(job: String) -> ResolvedMove = DaemonRequest::CancelMigration { job };
-    /// Resolves a stuck migration.
-    ResolveMove(job: String, gone: Option<String>) -> ResolvedMove = DaemonRequest::ResolveMove { job, gone };
-    /// Drains a node, and streams [`DrainEvent`]s.
-    Drain(request: DrainRequest, options: MigrationOptions) -> DrainReport = DaemonRequest::drain(request, options);
+    // Migrations and checkpoints.
+    /// [`MigrationEvent`]s follow the response.
+    Migrate { job: String, node: String, options: MigrationOptions } -> JobView,
+    /// A dry run of [`Migrate`], which changes nothing and takes about a second.
+    CheckMigration { job: String, node: String, options: MigrationOptions } -> MigrationCheck,
+    /// Aborts a job's migration, and responds once the job is known to stay on its source.
+    CancelMigration { job: String } -> ResolvedMove,
+    /// Resolves a migration that is stuck because the store is unreachable. `gone` is the target, if the operator
+    /// confirms that it is permanently down.
+    ResolveMove { job: String, gone: Option<String> } -> ResolvedMove,
+    /// [`DrainEvent`]s follow the response, unless it has an outcome. If the client disconnects, running migrations
+    /// continue, no new ones start, and the node stays drained.
+    Drain as "drain_with_options" (request: DrainRequest, options: MigrationOptions) -> DrainReport,
     /// Lists or moves a node's stopped jobs and unused volumes.
-    Idle(request: IdleRequest) -> Vec<IdleItem> = DaemonRequest::Placement(PlacementRequest::Idle(request));
-    /// Lets a node accept jobs again, and returns whether it was drained.
-    Undrain(node: Option<String>) -> bool = DaemonRequest::Undrain { node };
-    /// Lists the jobs that a node's last drain moved away.
-    Displaced(node: String) -> Vec<DisplacedJob> = DaemonRequest::Placement(PlacementRequest::Displaced { node });
+    Idle as "placement/idle" (request: IdleRequest) -> Vec<IdleItem>,
+    /// Lets a node accept jobs again, and responds whether it was drained.
+    Undrain { node: Option<String> } -> bool,
+    /// Lists the jobs that a node's last drain moved away, and that have neither exited, nor returned, nor been moved
+    /// by an operator since.
+    Displaced as "placement/displaced" { node: String } -> Vec<DisplacedJob>,
     /// Why a node can't run jobs with `--tcp kernel`, if it can't.
-    CheckKernelTcp(node: Option<String>) -> Option<crate::Obstacle> =
-        DaemonRequest::Placement(PlacementRequest::CheckKernelTcp { node });
-    /// Checkpoints a job, and streams [`MigrationEvent`]s.
-    Checkpoint(job: String) -> CheckpointBegun = DaemonRequest::Checkpoint { job };
-    /// Reads the state of a job's files at its last checkpoint.
-    CheckpointStorage(job: String) -> Option<StorageSnapshot> = DaemonRequest::CheckpointStorage { job };
-    /// Restores a job from a file.
-    Restore(request: Box<RestoreRequest>, snapshot: StorageSnapshot, allow_stale_ms: Option<u64>) -> RestoreBegun =
-        DaemonRequest::restore(request, snapshot, allow_stale_ms);
-    /// Releases the name and addresses of a checkpointed job.
-    ReleaseCheckpoint(job: String) -> () = DaemonRequest::GiveUpRestore { job };
+    CheckKernelTcp as "placement/check_kernel_tcp" { node: Option<String> } -> Option<Obstacle>,
+    /// [`MigrationEvent`]s follow the response. It passes a connection, on which the client acts as the target shim of
+    /// a migration.
+    Checkpoint { job: String } -> CheckpointBegun,
+    /// Reads the state that a job's files had at its last checkpoint.
+    CheckpointStorage { job: String } -> Option<StorageSnapshot>,
+    /// Restores a job from a file; the client acts as the source shim of a migration. For `allow_stale_ms`, see
+    /// [`StorageRequest::allow_stale_ms`].
+    Restore as "restore_with_storage" {
+        request: Box<RestoreRequest>, snapshot: StorageSnapshot, allow_stale_ms: Option<u64>
+    } -> RestoreBegun,
+    /// Releases the name and addresses of a job that is in a checkpoint file.
+    ReleaseCheckpoint as "give_up_restore" { job: String } -> (),
 
-    /// Lists the labels of all nodes.
-    ListLabels() -> BTreeMap<String, Labels> = DaemonRequest::Placement(PlacementRequest::Labels);
-    /// Changes a node's labels.
-    ChangeLabels(node: String, add: Vec<Label>, remove: Vec<Label>) -> Labels =
-        DaemonRequest::Placement(PlacementRequest::Label { node, add, remove });
-    /// Replaces the cluster's balancing setting.
-    SetBalance(setting: BalanceSetting) -> () = DaemonRequest::Balance(Box::new(BalanceRequest::Set(setting)));
-    /// Balances the cluster once.
-    BalanceOnce(policy: Option<PolicyName>, limits: RequestedLimits, dry_run: bool) -> BalanceReport =
-        DaemonRequest::Balance(Box::new(BalanceRequest::Once { policy, limits, dry_run }));
-    /// Reports the balancers' recent decisions.
-    BalanceStatus() -> BalanceReport = DaemonRequest::Balance(Box::new(BalanceRequest::Status));
-    /// Sets the terms on which a node is lent, and returns whether it was lent before.
-    Lend(node: String, loan: Option<Loan>) -> bool =
-        DaemonRequest::Balance(Box::new(BalanceRequest::Lend { node, loan }));
+    // Placement and balancing.
+    /// Lists the labels of all nodes that have any.
+    ListLabels as "placement/labels" -> BTreeMap<String, Labels>,
+    /// See [`Labels::change`].
+    ChangeLabels as "placement/label" { node: String, add: Vec<Label>, remove: Vec<Label> } -> Labels,
+    SetBalance as "balance/set" (setting: Box<BalanceSetting>) -> (),
+    /// Balances the cluster until no node has anything to move, and responds with the decisions. The policy and the
+    /// limits override those of the cluster's setting.
+    BalanceOnce as "balance/once" { policy: Option<PolicyName>, limits: RequestedLimits, dry_run: bool }
+        -> BalanceReport,
+    /// Reports each node's recent decisions.
+    BalanceStatus as "balance/status" -> BalanceReport,
+    /// Sets or removes the terms on which a node is lent, and responds whether it was lent before.
+    Lend as "balance/lend" { node: String, loan: Option<Loan> } -> bool,
 
-    /// Lists, creates or deletes volumes.
-    Volumes(request: VolumeRequest) -> VolumeList = DaemonRequest::Volumes(request);
-    /// Begins to send or receive a tar stream.
-    Archive(request: archive::ArchiveRequest) -> () = DaemonRequest::Archive(Box::new(request));
-    /// Lists the node's images.
-    ListImages() -> Vec<ImageInfo> = DaemonRequest::Images(ImageRequest::List);
-    /// Looks up an image.
-    FindImage(name: String) -> Option<ImageInfo> = DaemonRequest::Images(ImageRequest::Find(name));
-    /// Begins to store an image.
-    ReceiveImage() -> () = DaemonRequest::Images(ImageRequest::Receive);
-    /// Records where another program has an image's layers.
-    BorrowImage(id: String, layers: Vec<PathBuf>) -> () = DaemonRequest::Images(ImageRequest::Borrow { id, layers });
-    /// Removes or prunes images.
-    RemoveImages(removal: ImageRequest) -> Removed = DaemonRequest::Images(removal);
+    // Volumes and the node's images.
+    Volumes(request: VolumeRequest) -> VolumeList,
+    /// Passes a socket that carries a tar stream.
+    Archive(request: Box<archive::ArchiveRequest>) -> (),
+    ListImages as "images/list" -> Vec<ImageInfo>,
+    /// Looks up a name, an ID or an ID prefix.
+    FindImage as "images/find" (name: String) -> Option<ImageInfo>,
+    /// After the response, the client sends `()` with a stream socket, and calls `images::send` on its other end. A
+    /// second response has the stored image's [`ImageInfo`].
+    ReceiveImage as "images/receive" -> (),
+    /// Lets containers of this node use another program's unpacked layers as an image. `id` is a SHA-256 digest of the
+    /// content, such as a chain ID, and the layers are in overlayfs format, bottom first. A migration doesn't copy such
+    /// an image, so the target must have borrowed it too.
+    BorrowImage as "images/borrow" { id: String, layers: Vec<PathBuf> } -> (),
+    RemoveImages as "images" (removal: ImageRemoval) -> Removed,
 
-    /// Sets or reads whether outgoing connections are translated.
-    Nat(enabled: Option<bool>) -> bool = DaemonRequest::Gateways(GatewayRequest::Nat(enabled));
-    /// Lists the published ports with their jobs' IDs.
-    Ports() -> Vec<(String, PublishedPort)> = DaemonRequest::Gateways(GatewayRequest::Ports);
-    /// Lists the connections through a node's gateway.
-    Connections(node: String) -> Vec<GatewayConnections> =
-        DaemonRequest::Gateways(GatewayRequest::Connections { node });
-    /// Lists the prefixes, used addresses and reservations.
-    Addresses() -> AddressList = DaemonRequest::Addresses(AddressRequest::List);
+    // The network.
+    /// Turns the translation of outgoing connections on or off, or only reads the setting.
+    Nat as "gateways/nat" (enabled: Option<bool>) -> bool,
+    /// Lists the published ports with their jobs' IDs, as last read from the store.
+    Ports as "gateways/ports" -> Vec<(String, PublishedPort)>,
+    /// Lists the connections that pass through a node's gateway.
+    Connections as "gateways/connections" { node: String } -> Vec<GatewayConnections>,
+    /// Lists the prefixes, the used addresses and the reservations.
+    Addresses as "addresses/list" -> AddressList,
     /// Lists the leased blocks.
-    Blocks() -> BlockList = DaemonRequest::Addresses(AddressRequest::Blocks);
-    /// Creates a reservation.
-    Reserve(name: String, addresses: Vec<IpAddr>) -> ReservationView =
-        DaemonRequest::Addresses(AddressRequest::Reserve { name, addresses });
-    /// Releases a reservation.
-    ReleaseReservation(name: String) -> ReservationView =
-        DaemonRequest::Addresses(AddressRequest::ReleaseReservation { name });
-    /// Releases a block's lease.
-    ReleaseBlock(block: IpNet) -> BlockView = DaemonRequest::Addresses(AddressRequest::ReleaseBlock { block });
-    /// Adds a prefix.
-    AddPrefix(net: IpNet) -> Vec<PrefixView> = DaemonRequest::Addresses(AddressRequest::AddPrefix { net });
-    /// Removes an unused prefix.
-    RemovePrefix(net: IpNet) -> Vec<PrefixView> = DaemonRequest::Addresses(AddressRequest::RemovePrefix { net });
-    /// Checks the store's records for consistency.
-    CheckStore(repair: bool) -> CheckReport = DaemonRequest::Addresses(AddressRequest::Check { repair });
+    Blocks as "addresses/blocks" -> BlockList,
+    /// Reserves at most one address per family. A free address is picked for each missing family.
+    Reserve as "addresses/reserve" { name: String, addresses: Vec<IpAddr> } -> ReservationView,
+    ReleaseReservation as "addresses/release_reservation" { name: String } -> ReservationView,
+    ReleaseBlock as "addresses/release_block" { block: IpNet } -> BlockView,
+    /// Responds with all the cluster's prefixes.
+    AddPrefix as "addresses/add_prefix" { net: IpNet } -> Vec<PrefixView>,
+    /// Removes a prefix of which no address is in use or reserved, and responds with the remaining ones.
+    RemovePrefix as "addresses/remove_prefix" { net: IpNet } -> Vec<PrefixView>,
 
-    /// Removes a node.
-    ForgetNode(node: String, gone: bool) -> ForgottenNode =
-        DaemonRequest::Addresses(AddressRequest::ForgetNode { node, gone });
-    /// Creates a join token.
-    CreateToken(valid_s: u64, replaces: Option<String>) -> NewToken =
-        DaemonRequest::Membership(MembershipRequest::MakeToken { valid_s, replaces });
+    // Membership. The requests about join tokens need a node that has the CA key.
+    /// Removes a node and releases its blocks. With `gone`, the operator confirms that none of its jobs still runs.
+    ForgetNode as "addresses/forget_node" { node: String, gone: bool } -> ForgottenNode,
+    /// `replaces` is the existing node that the joining machine replaces.
+    CreateToken as "membership/make_token" { valid_s: u64, replaces: Option<String> } -> NewToken,
     /// Lists the valid join tokens.
-    Tokens() -> Vec<TokenView> = DaemonRequest::Membership(MembershipRequest::Tokens);
-    /// Revokes a join token.
-    RevokeToken(id: String) -> () = DaemonRequest::Membership(MembershipRequest::WithdrawToken { id });
+    Tokens as "membership/tokens" -> Vec<TokenView>,
+    RevokeToken as "membership/withdraw_token" { id: String } -> (),
     /// Expels a node and revokes its key.
-    Expel(node: String) -> Expelled = DaemonRequest::Membership(MembershipRequest::Expel { node });
-    /// Introduces certificates in the cluster.
-    Secure(without_absent: bool) -> Secured = DaemonRequest::Membership(MembershipRequest::Secure { without_absent });
-    /// Migrates the embedded store to etcd.
-    MigrateStore(to: String) -> StoreMigrationReport = DaemonRequest::MigrateDirectory { to };
-    /// Backs up the cluster store.
-    BackUp() -> Backup = DaemonRequest::Backup;
-    /// Serves the embedded store from the node's backup of it.
-    TakeOverStore(from: Option<String>) -> StoreTakeover =
-        DaemonRequest::Placement(PlacementRequest::TakeOverStore { from });
-    /// Lists the cluster's single points of failure.
-    SinglePoints() -> Vec<SinglePoint> = DaemonRequest::Placement(PlacementRequest::SinglePoints);
+    Expel as "membership/expel" { node: String } -> Expelled,
+    /// Issues a certificate to each node, and then rejects peers without one. With `without_absent`, it proceeds even
+    /// if some nodes are unreachable.
+    Secure as "membership/secure" { without_absent: bool } -> Secured,
 
-    /// For a shim: reads its job's owner.
-    Owner(job: String) -> Option<JobOwner> = DaemonRequest::Owner { job };
-    /// For a shim: changes its job's owner.
-    Transfer(job: String, from_epoch: u64, from_node: String, to_node: String, home: Option<String>) -> TransferReply =
-        DaemonRequest::Transfer { job, from_epoch, from_node, to_node, home };
-    /// For a shim: takes its job back from the target.
-    Reclaim(job: String, from_epoch: u64, home: Option<String>) -> TransferReply =
-        DaemonRequest::Reclaim { job, from_epoch, home };
-    /// For a shim: opens a connection to the other shim of its migration.
-    OpenChannel(job: String, node: String, channel: Channel) -> (Option<LinkKey>, Option<Fingerprint>) =
-        DaemonRequest::OpenChannel { job, node, channel };
-    /// For a shim: copies another round of files, and returns its duration and bytes.
-    MoreFiles(job: String) -> Option<(Duration, u64)> = DaemonRequest::MoreFiles { job };
-    /// For a shim: returns the bytes that the connections for its job's files have carried.
-    FilesProgress(job: String) -> u64 = DaemonRequest::Volumes(VolumeRequest::Progress { job });
-    /// For a shim: copies the last round of files.
-    LastFiles(job: String) -> () = DaemonRequest::LastFiles { job };
-    /// For a shim: copies the last round, with files that its plan lacks.
-    LateFiles(job: String, files: Vec<HeldFile>) -> Vec<Obstacle> = DaemonRequest::LateFiles { job, files };
-    /// For a shim: records its job's new version.
-    Upgraded(job: String, change: VersionChange) -> () = DaemonRequest::Upgraded { job, change };
-    /// For a shim: reports that its job has exited.
-    JobExited(job: String, exit: Exit) -> () = DaemonRequest::JobExited { job, exit };
+    // The cluster store.
+    /// Checks the records for consistency. With `repair`, it releases leaked addresses and names.
+    CheckStore as "addresses/check" { repair: bool } -> CheckReport,
+    /// Migrates the embedded store to the etcd at this URL.
+    MigrateStore as "migrate_directory" { to: String } -> StoreMigrationReport,
+    BackUp as "backup" -> Backup,
+    /// Serves the embedded store from the node's backup of it. It is refused if another node than `from` has served it.
+    TakeOverStore as "placement/take_over_store" { from: Option<String> } -> StoreTakeover,
+    /// Lists the cluster's single points of failure.
+    SinglePoints as "placement/single_points" -> Vec<SinglePoint>,
+
+    // From a shim, about its job. `job` is the full ID.
+    /// Reads the job's owner from the store.
+    Owner { job: String } -> Option<JobOwner>,
+    /// Has no response. The actual request follows on the connection at any time, so that a [`Transfer`] needs no new
+    /// connection during the pause.
+    Hold -> (),
+    /// Swaps the job's owner from (`from_node`, `from_epoch`) to (`to_node`, `from_epoch + 1`). After an abort, the
+    /// source names itself as `to_node`, to fence the target off. `home` is the job's home node afterwards, if that is
+    /// not `to_node`. It may be repeated after [`TransferReply::Unknown`]: a transfer that was already applied has won.
+    Transfer { job: String, from_epoch: u64, from_node: String, to_node: String, home: Option<String> }
+        -> TransferReply,
+    /// Like a [`Transfer`] from the source to itself, after the target has promised never to run the job. It also
+    /// succeeds if the target has become the owner.
+    Reclaim { job: String, from_epoch: u64, home: Option<String> } -> TransferReply,
+    /// Opens an additional connection to the other shim of the migration, and passes it with its key and its peer. The
+    /// error is [`NotFound`](ErrorKind::NotFound) if that node has no shim for the job.
+    OpenChannel { job: String, node: String, channel: Channel } -> (Option<LinkKey>, Option<Fingerprint>),
+    /// Copies another round of the job's files after a long pre-copy of memory. Responds with its duration and bytes.
+    MoreFiles { job: String } -> Option<(Duration, u64)>,
+    /// The bytes that the connections for the job's files have carried.
+    FilesProgress as "volumes/progress" { job: String } -> u64,
+    /// Copies the last round of the paused job's files, and responds once they are durable on the target.
+    LastFiles { job: String } -> (),
+    /// As [`LastFiles`], for a job that uses files which its [`FilePlan`] lacks. No obstacle means that the target has
+    /// them.
+    LateFiles { job: String, files: Vec<HeldFile> } -> Vec<Obstacle>,
+    /// Records the job's new version, so that later starts use it.
+    Upgraded { job: String, change: VersionChange } -> (),
+    /// Sent after `exit.json` was written. The daemon also detects the exit without it.
+    JobExited { job: String, exit: Exit } -> (),
 }

@@ -96,7 +96,7 @@ pub enum ShimRequest {
         sockets: SocketPlacement,
     },
     /// Like [`ShimRequest::MoveOut`], for a job whose files are copied too. Once the job is paused, the shim sends
-    /// [`crate::DaemonRequest::LastFiles`].
+    /// [`crate::request::LastFiles`].
     MoveOutWithFiles {
         /// The target.
         target: NodeAddress,

@@ -61,7 +61,9 @@ pub async fn handle(node: &Arc<StorageContext>, mut request: VolumeRequest) -> R
                 return Box::pin(prune(node, volume.as_deref(), deletion, flags)).await;
             }
             VolumeRequest::Remove { volume } => return Box::pin(remove(node, &volume, flags)).await,
-            _ => return Err(ApiError::new(ErrorKind::Invalid, "this daemon doesn't know the request")),
+            VolumeRequest::Create { .. } | VolumeRequest::Resize { .. } => {
+                return Err(ApiError::new(ErrorKind::Invalid, "only a removal or a prune has a dry run"));
+            }
         }
     };
     let mut report = Report::new(node).await?;

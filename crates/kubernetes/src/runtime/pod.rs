@@ -86,7 +86,7 @@ impl Pod {
     /// Runs the job. On an overloaded node the daemon stops waiting for it before the kubelet does. The wait goes on
     /// here, because a new sandbox would be just as slow.
     pub async fn create_job(&self, definition: JobDefinition) -> Result<JobView, ClientError> {
-        let job = match self.daemon.call(&request::Run::new(definition)).await {
+        let job = match self.daemon.call(&request::Run::new(Box::new(definition))).await {
             Err(error @ ClientError::Api(ApiError { kind: ErrorKind::Unavailable, .. })) => loop {
                 match self.view().await?.job {
                     Some(job) if job.state == JobState::Starting => tokio::time::sleep(POLL_INTERVAL).await,

@@ -66,7 +66,7 @@ impl Lab {
         };
         let mut definition = JobDefinition::new(request);
         define(&mut definition);
-        call(&self.control(node), &request::Run::new(definition))
+        call(&self.control(node), &request::Run::new(Box::new(definition)))
             .with_context(|| format!("can't run {} on node {node}", argv.first().unwrap_or(&"nothing")))
     }
 

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use api::{Client, ImageRequest, Reply, request, unix_ms};
+use api::{Client, ImageRemoval, Reply, request, unix_ms};
 use daemon::image_error;
 use host::stdout::print;
 use images::{ImageInfo, Origin, Removed, Source, SourceOptions};
@@ -91,10 +91,10 @@ pub async fn image(target: &Target, args: ImageArgs) -> anyhow::Result<ExitCode>
     let (client, mut options) = (target.client()?, SourceOptions::default());
     let origin = match args.command {
         ImageCommand::Ls { quiet } => return list(&client, quiet).await,
-        ImageCommand::Prune { all, dry_run } => return remove(&client, [ImageRequest::Prune { all }], dry_run).await,
+        ImageCommand::Prune { all, dry_run } => return remove(&client, [ImageRemoval::Prune { all }], dry_run).await,
         ImageCommand::Rm { images, force, dry_run } => {
-            let qualify = |request| if force { ImageRequest::Force(Box::new(request)) } else { request };
-            return remove(&client, images.into_iter().map(ImageRequest::Remove).map(qualify), dry_run).await;
+            let qualify = |request| if force { ImageRemoval::Force(Box::new(request)) } else { request };
+            return remove(&client, images.into_iter().map(ImageRemoval::Remove).map(qualify), dry_run).await;
         }
         ImageCommand::Pull { image, insecure } => {
             options.tls_verify = !insecure;
@@ -172,14 +172,14 @@ async fn list(client: &Client, quiet: bool) -> anyhow::Result<ExitCode> {
 /// Sends requests that remove images. A failure of one doesn't stop the others.
 async fn remove(
     client: &Client,
-    requests: impl IntoIterator<Item = ImageRequest>,
+    requests: impl IntoIterator<Item = ImageRemoval>,
     dry_run: bool,
 ) -> anyhow::Result<ExitCode> {
     let mut code = ExitCode::SUCCESS;
     let [untag, delete, free] =
         if dry_run { ["would untag", "would delete", "would free"] } else { ["untagged", "deleted", "freed"] };
     for request in requests {
-        let request = if dry_run { ImageRequest::DryRun(Box::new(request)) } else { request };
+        let request = if dry_run { ImageRemoval::DryRun(Box::new(request)) } else { request };
         match client.call(&request::RemoveImages::new(request)).await {
             Ok(removed) if output::is_json() => output::result(&removed, "")?,
             Ok(Removed { untagged, images, freed_bytes, .. }) => {

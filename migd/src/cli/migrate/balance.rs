@@ -132,7 +132,7 @@ pub async fn balance(target: &Target, args: BalanceArgs) -> anyhow::Result<ExitC
             return print_status(&client.call(&request::BalanceStatus::new()).await?);
         }
     }
-    client.call(&request::SetBalance::new(setting)).await?;
+    client.call(&request::SetBalance::new(Box::new(setting))).await?;
     output::result(&setting, &format!("{}\n", describe_setting(&setting)))?;
     Ok(ExitCode::SUCCESS)
 }

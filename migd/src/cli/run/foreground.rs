@@ -89,7 +89,7 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
             let request = api::LifecycleRequest::AddContainer(Box::new(definition));
             client.call(&request::Lifecycle::new(job, request)).await?.job.base
         }
-        None => client.call(&request::Run::new(definition)).await?,
+        None => client.call(&request::Run::new(Box::new(definition))).await?,
     };
     if !is_foreground {
         let print_failed =

@@ -34,7 +34,7 @@ pub struct Session {
 
 impl Session {
     pub async fn open(client: &Client, request: ArchiveRequest, activity: &str) -> anyhow::Result<Session> {
-        let ((), mut connection) = client.stream(&request::Archive::new(request)).await?;
+        let ((), mut connection) = client.stream(&request::Archive::new(Box::new(request))).await?;
         let socket = connection.take_descriptor().context("the daemon did not pass a connection")?.into();
         let (activity, meter) = (sanitize(activity), Meter::new());
         Ok(Session {

@@ -42,7 +42,7 @@ fn it_supplies_images_mounts_and_labels_on_each_node() {
     let fixture = Fixture::new();
     lend(&fixture, "A");
     let volume = Mount::new(RequestedSource::Managed { name: "data".into(), no_copy: true }, "/all");
-    lab::call(&fixture.lab.control("A"), &request::Run::new(container("pod", vec![volume]))).unwrap();
+    lab::call(&fixture.lab.control("A"), &request::Run::new(Box::new(container("pod", vec![volume])))).unwrap();
     exec(&fixture, "pod", "echo file >/all/file; ln -s /etc /all/link; chmod 751 /all");
     fixture.sh("A", "mkdir /srv/old /srv/local; echo old >/srv/old/value");
     let part = |path: &str, target| Mount::new(RequestedSource::Alias(Alias::new("/all".into(), path.into())), target);

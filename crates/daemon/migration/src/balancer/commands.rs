@@ -4,10 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::request::respond;
 use api::{
-    ApiError, BalanceDecision, BalanceMode, BalanceReport, BalanceRequest, BalanceSetting, Cpus, DecisionState,
-    ErrorKind, Event, NodeBalance, RequestedLimits, StayingJob,
+    ApiError, BalanceDecision, BalanceMode, BalanceReport, BalanceSetting, Cpus, DecisionState, ErrorKind, Event,
+    NodeBalance, PolicyName, RequestedLimits, StayingJob,
 };
 use balance::balancer::trail::FIRST_RESIDENCE;
 use balance::balancer::{Loan, Plan};
@@ -15,10 +14,9 @@ use balance::load::PERIOD;
 use cluster_addr::NodeRecord;
 use cluster_addr::store::StoreError;
 use daemon_node::node::Node;
+use daemon_node::peer::PeerStream;
 use daemon_node::peer::request::{self, BalancerRequest};
-use daemon_node::peer::{Feature, PeerStream};
 use daemon_node::task::boxed;
-use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -33,43 +31,55 @@ const STATUS_CONCURRENCY: usize = 64;
 /// The most staying jobs that a node reports.
 const STAYING_MAX: usize = 100;
 
-/// Serves a request of the command line.
-///
-/// # Errors
-/// If the store is unreachable, or the request names no suitable node.
 #[boxed]
-pub async fn handle(node: &Arc<BalancerContext>, request: BalanceRequest) -> Result<Value, ApiError> {
+pub async fn set(node: &Node, setting: &BalanceSetting) -> Result<(), ApiError> {
     node.store.cluster()?;
-    let store = node.store.client();
-    let failed = |error: StoreError| node.store.report_error(error.into());
-    match request {
-        BalanceRequest::Set(setting) => {
-            records::set_setting(&*store, &setting).await.map_err(failed)?;
-            respond::<api::request::SetBalance>(())
-        }
-        BalanceRequest::Status => {
-            let stored = records::setting(&*store).await;
-            let setting = stored.as_ref().copied().unwrap_or_else(|_| node.balancer.lock().setting);
-            let mut report = ask_all(node, setting, None).await;
-            report.warnings.extend(stored.err().map(|error| format!("the setting may be outdated: {error}")));
-            respond::<api::request::BalanceStatus>(report)
-        }
-        BalanceRequest::Once { policy, limits, dry_run } => {
-            let mut setting = records::setting(&*store).await.map_err(failed)?;
-            setting.mode = if dry_run { BalanceMode::DryRun } else { BalanceMode::On };
-            (setting.policy, setting.limits) = (policy.unwrap_or(setting.policy), overlay(limits, &setting.limits));
-            respond::<api::request::BalanceOnce>(ask_all(node, setting, Some(setting)).await)
-        }
-        BalanceRequest::Lend { node: name, loan } => {
-            check_loan(node, &node.members.find(&name).await?, loan).await?;
-            let was_lent = records::is_lent(&*store, &name).await.map_err(failed)?;
-            records::set_loan(&*store, &name, loan.as_ref()).await.map_err(failed)?;
-            if was_lent != loan.is_some() {
-                node.events.emit(Event::of_node(if was_lent { "unlend" } else { "lend" }, &name));
-            }
-            respond::<api::request::Lend>(was_lent)
-        }
+    records::set_setting(&*node.store.client(), setting).await.map_err(|error| node.store.report_error(error.into()))
+}
+
+/// Collects the recent decisions of all nodes.
+#[boxed]
+pub async fn report(node: &Arc<BalancerContext>) -> Result<BalanceReport, ApiError> {
+    node.store.cluster()?;
+    let stored = records::setting(&*node.store.client()).await;
+    let setting = stored.as_ref().copied().unwrap_or_else(|_| node.balancer.lock().setting);
+    let mut report = ask_all(node, setting, None).await;
+    report.warnings.extend(stored.err().map(|error| format!("the setting may be outdated: {error}")));
+    Ok(report)
+}
+
+/// Runs a pass on all nodes, and collects its decisions.
+#[boxed]
+pub async fn balance_once(
+    node: &Arc<BalancerContext>,
+    policy: Option<PolicyName>,
+    limits: RequestedLimits,
+    dry_run: bool,
+) -> Result<BalanceReport, ApiError> {
+    node.store.cluster()?;
+    let stored = records::setting(&*node.store.client()).await;
+    let mut setting = stored.map_err(|error| node.store.report_error(error.into()))?;
+    setting.mode = if dry_run { BalanceMode::DryRun } else { BalanceMode::On };
+    (setting.policy, setting.limits) = (policy.unwrap_or(setting.policy), overlay(limits, &setting.limits));
+    Ok(ask_all(node, setting, Some(setting)).await)
+}
+
+/// Sets or removes the terms on which the node with this name is lent, and returns whether it was lent before.
+#[boxed]
+pub async fn lend(node: &Node, name: &str, loan: Option<Loan>) -> Result<bool, ApiError> {
+    node.store.cluster()?;
+    let (store, failed) = (node.store.client(), |error: StoreError| node.store.report_error(error.into()));
+    node.members.find(name).await?;
+    if loan.is_some_and(|loan| loan.host_cpus == Cpus::ZERO || loan.host_memory_bytes == Some(0)) {
+        return Err(ApiError::new(ErrorKind::Invalid, format!("node {name} would never take a guest"))
+            .hint(format!("to keep all jobs off it: migd drain {name}")));
     }
+    let was_lent = records::is_lent(&*store, name).await.map_err(failed)?;
+    records::set_loan(&*store, name, loan.as_ref()).await.map_err(failed)?;
+    if was_lent != loan.is_some() {
+        node.events.emit(Event::of_node(if was_lent { "unlend" } else { "lend" }, name));
+    }
+    Ok(was_lent)
 }
 
 /// Responds to another node's request.
@@ -109,21 +119,6 @@ fn overlay(mut limits: RequestedLimits, base: &RequestedLimits) -> RequestedLimi
     limits
 }
 
-async fn check_loan(node: &Node, lent: &NodeRecord, loan: Option<Loan>) -> Result<(), ApiError> {
-    let Some(loan) = loan else { return Ok(()) };
-    if loan.host_cpus == Cpus::ZERO || loan.host_memory_bytes == Some(0) {
-        return Err(ApiError::new(ErrorKind::Invalid, format!("node {} would never take a guest", lent.name))
-            .hint(format!("to keep all jobs off it: migd drain {}", lent.name)));
-    }
-    if lent.name != node.name
-        && node.peers.features(lent.peer).await.is_ok_and(|features| !features.has(Feature::Balance))
-    {
-        let message = format!("node {} runs an older release of migd, which can't evict guests", lent.name);
-        return Err(ApiError::new(ErrorKind::Conflict, message).hint(format!("update migd on node {}", lent.name)));
-    }
-    Ok(())
-}
-
 /// Collects the status of all nodes, or with `pass` the result of a pass on each.
 async fn ask_all(node: &Arc<BalancerContext>, setting: BalanceSetting, pass: Option<BalanceSetting>) -> BalanceReport {
     let mut report = BalanceReport { setting, ..Default::default() };
@@ -158,10 +153,6 @@ async fn ask(
     other: &NodeRecord,
     pass: Option<BalanceSetting>,
 ) -> Result<NodeBalance, ApiError> {
-    if other.name != node.name && !node.peers.supports(other.peer, Feature::Balance).await? {
-        let message = "it runs an older release of migd, and takes no part in balancing";
-        return Err(ApiError::new(ErrorKind::Conflict, message));
-    }
     match (other.name == node.name, pass) {
         (true, None) => Ok(status(node)),
         (true, Some(setting)) => once(node, setting).await,

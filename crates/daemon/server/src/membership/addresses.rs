@@ -1,20 +1,16 @@
 //! Handles the requests of `migd addr`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::net::IpAddr;
 use std::time::Duration;
 
-use api::request::{self, respond};
 use api::{
-    AddressList, AddressRequest, ApiError, BlockList, BlockView, CheckFinding, CheckReport, ErrorKind, ForgottenNode,
-    PrefixView, ReservationView, unix_ms,
+    AddressList, ApiError, BlockList, BlockView, CheckFinding, CheckReport, ErrorKind, PrefixView, ReservationView,
 };
 use cluster_addr::cluster::Snapshot;
 use cluster_addr::records::{AddressRecord, ReservationRecord};
 use cluster_addr::{ClusterError, ClusterRecord};
 use daemon_cluster::network::lan_prefixes;
-use daemon_cluster::placement;
-use daemon_jobs::failover;
 use daemon_node::node::Node;
 use daemon_node::store::handle::Store;
 use daemon_node::task::boxed;
@@ -25,88 +21,61 @@ use super::context::MembershipContext;
 /// A node that responded within this time counts as alive.
 const ALIVE_WITHIN: Duration = Duration::from_secs(6);
 
-/// Handles a request.
-///
-/// # Errors
-/// Why the request failed.
 #[boxed]
-pub async fn handle(node: &Arc<MembershipContext>, request: AddressRequest) -> Result<serde_json::Value, ApiError> {
-    let cluster = node.store.cluster()?;
-    match request {
-        AddressRequest::List => respond::<request::Addresses>(list(&snapshot(&node.store).await?)),
-        AddressRequest::Blocks => respond::<request::Blocks>(blocks(node, &snapshot(&node.store).await?)),
-        AddressRequest::Reserve { name, addresses } => {
-            let reserved = cluster.reserve(&name, &addresses).await.map_err(|error| node.store.report_error(error))?;
-            respond::<request::Reserve>(reservation(&reserved, None))
-        }
-        AddressRequest::ReleaseReservation { name } => {
-            let released = cluster.release_reservation(&name).await.map_err(|error| node.store.report_error(error))?;
-            respond::<request::ReleaseReservation>(reservation(&released, None))
-        }
-        AddressRequest::ReleaseBlock { block } => {
-            let snapshot = snapshot(&node.store).await?;
-            cluster.release_block(block).await.map_err(|error| node.store.report_error(error))?;
-            let before = blocks(node, &snapshot).blocks.into_iter().find(|view| view.net == block);
-            respond::<request::ReleaseBlock>(
-                before.ok_or_else(|| {
-                    ApiError::internal("the block was released; it had been leased only a moment before")
-                })?,
-            )
-        }
-        AddressRequest::ForgetNode { node: name, gone } => {
-            let forgotten = match gone {
-                true => {
-                    failover::before_forget(&node.store, &name).await?;
-                    cluster.mark_node_lost(&name, unix_ms()).await
-                }
-                false => cluster.forget_node(&name, false).await,
-            };
-            let forgotten = forgotten.map_err(|error| node.store.report_error(error))?;
-            if gone {
-                // Revoke the machine's key: if it comes back, its name may belong to another node.
-                cluster.expel(&name, unix_ms()).await.map_err(|error| node.store.report_error(error))?;
-            }
-            node.members.remove(&name);
-            let (labels, returns) =
-                tokio::join!(placement::labels::forget(node, &name), placement::returns::forget(&node.store, &name));
-            if let Err(error) = labels.and(returns) {
-                tracing::warn!(node = name, %error, "can't delete the labels and drain records of the removed node");
-            }
-            if let Err(error) = daemon_migration::balancer::records::set_loan(&*node.store.client(), &name, None).await
-            {
-                tracing::warn!(node = name, %error, "can't delete the removed node's mark as lent");
-            }
-            let (restarted, waiting) = failover::after_forget(&node.lifecycle, &name).await?;
-            respond::<request::ForgetNode>(ForgottenNode { forgotten, restarted, waiting })
-        }
-        AddressRequest::AddPrefix { net } => {
-            lan_prefixes::check_new(&node.network, net).await?;
-            cluster.add_prefix(net).await.map_err(|error| node.store.report_error(error))?;
-            respond::<request::AddPrefix>(prefixes(&snapshot(&node.store).await?))
-        }
-        AddressRequest::RemovePrefix { net } => {
-            cluster.remove_prefix(net).await.map_err(|error| match error {
-                ClusterError::AddressUnavailable { why, .. } => {
-                    ApiError::new(ErrorKind::Conflict, format!("can't remove the prefix: {why}"))
-                }
-                error => node.store.report_error(error),
-            })?;
-            respond::<request::RemovePrefix>(prefixes(&snapshot(&node.store).await?))
-        }
-        AddressRequest::Check { repair } => respond::<request::CheckStore>(check(&node.store, repair).await?),
-    }
-}
-
-async fn snapshot(store: &Store) -> Result<Snapshot, ApiError> {
-    store.cluster()?.snapshot().await.map_err(|error| store.report_error(error))
-}
-
-fn list(snapshot: &Snapshot) -> AddressList {
+pub async fn list(store: &Store) -> Result<AddressList, ApiError> {
+    let snapshot = snapshot(store).await?;
     let reservations = snapshot.reservations.values().map(|record| {
         let job = snapshot.jobs.values().find(|job| job.reservation.as_ref() == Some(&record.name));
         reservation(record, job.map(|job| job.name.clone()))
     });
-    AddressList { prefixes: prefixes(snapshot), addresses: snapshot.used(), reservations: reservations.collect() }
+    Ok(AddressList { prefixes: prefixes(&snapshot), addresses: snapshot.used(), reservations: reservations.collect() })
+}
+
+#[boxed]
+pub async fn list_blocks(node: &Node) -> Result<BlockList, ApiError> {
+    Ok(blocks(node, &snapshot(&node.store).await?))
+}
+
+#[boxed]
+pub async fn reserve(store: &Store, name: &str, addresses: &[IpAddr]) -> Result<ReservationView, ApiError> {
+    let reserved = store.cluster()?.reserve(name, addresses).await.map_err(|error| store.report_error(error))?;
+    Ok(reservation(&reserved, None))
+}
+
+#[boxed]
+pub async fn release_reservation(store: &Store, name: &str) -> Result<ReservationView, ApiError> {
+    let released = store.cluster()?.release_reservation(name).await.map_err(|error| store.report_error(error))?;
+    Ok(reservation(&released, None))
+}
+
+#[boxed]
+pub async fn release_block(node: &Node, block: IpNet) -> Result<BlockView, ApiError> {
+    let before = list_blocks(node).await?.blocks.into_iter().find(|view| view.net == block);
+    node.store.cluster()?.release_block(block).await.map_err(|error| node.store.report_error(error))?;
+    before.ok_or_else(|| ApiError::internal("the block was released; it had been leased only a moment before"))
+}
+
+#[boxed]
+pub async fn add_prefix(node: &MembershipContext, net: IpNet) -> Result<Vec<PrefixView>, ApiError> {
+    let cluster = node.store.cluster()?;
+    lan_prefixes::check_new(&node.network, net).await?;
+    cluster.add_prefix(net).await.map_err(|error| node.store.report_error(error))?;
+    Ok(prefixes(&snapshot(&node.store).await?))
+}
+
+#[boxed]
+pub async fn remove_prefix(store: &Store, net: IpNet) -> Result<Vec<PrefixView>, ApiError> {
+    store.cluster()?.remove_prefix(net).await.map_err(|error| match error {
+        ClusterError::AddressUnavailable { why, .. } => {
+            ApiError::new(ErrorKind::Conflict, format!("can't remove the prefix: {why}"))
+        }
+        error => store.report_error(error),
+    })?;
+    Ok(prefixes(&snapshot(store).await?))
+}
+
+async fn snapshot(store: &Store) -> Result<Snapshot, ApiError> {
+    store.cluster()?.snapshot().await.map_err(|error| store.report_error(error))
 }
 
 fn reservation(record: &ReservationRecord, job: Option<String>) -> ReservationView {
@@ -167,7 +136,8 @@ fn blocks(node: &Node, snapshot: &Snapshot) -> BlockList {
     BlockList { prefixes: prefixes(snapshot), blocks: snapshot.blocks.iter().map(view).collect() }
 }
 
-async fn check(store: &Store, repair: bool) -> Result<CheckReport, ApiError> {
+#[boxed]
+pub async fn check(store: &Store, repair: bool) -> Result<CheckReport, ApiError> {
     let cluster = store.cluster()?;
     let snapshot = snapshot(store).await?;
     let mut findings = Vec::new();

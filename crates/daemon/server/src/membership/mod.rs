@@ -7,9 +7,9 @@
 //! | [`join`] | creates or joins a cluster at startup |
 //! | [`key_sync`] | follows the admitted and expelled keys |
 //! | [`expel`] | revokes a node's key |
-//! | [`commands`] | the membership requests of `migd cluster` |
+//! | [`forget`] | removes a node |
 //! | [`foreign_jobs`] | reserves addresses that another cluster's jobs use |
-//! | [`addresses`] | `migd addr` and `migd node forget` |
+//! | [`addresses`] | `migd addr` |
 //! | [`backup`] | backs up the store, and restores a cluster from it |
 //! | [`backup_source`], [`backup_keeper`] | the two sides of the embedded store's automatic backup |
 //! | [`purge`] | removes former jobs' secrets from the embedded store's file |
@@ -19,10 +19,10 @@ pub mod addresses;
 pub mod backup;
 pub mod backup_keeper;
 pub mod backup_source;
-pub mod commands;
 pub mod context;
 pub mod expel;
 pub mod foreign_jobs;
+pub mod forget;
 pub mod heartbeat;
 pub mod join;
 pub mod key_sync;

@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 
-use api::{AddressRequest, ApiError, DaemonRequest, ErrorKind, GatewayRequest, ShimRequest, VolumeRequest};
+use api::{ApiError, DaemonRequest, ErrorKind, ShimRequest, VolumeRequest};
 use daemon_node::machine::shim_of;
 use nix::libc::{SO_PEERGROUPS, SOL_SOCKET};
 use sys::proc::{Proc, Task};
@@ -46,15 +46,12 @@ fn is_read_only(request: &DaemonRequest) -> bool {
         DaemonRequest::Status
         | DaemonRequest::Nodes
         | DaemonRequest::Stats
-        | DaemonRequest::Placement(
-            api::PlacementRequest::Labels
-            | api::PlacementRequest::SinglePoints
-            | api::PlacementRequest::Displaced { .. }
-            | api::PlacementRequest::CheckKernelTcp { .. },
-        )
+        | DaemonRequest::ListLabels
+        | DaemonRequest::SinglePoints
+        | DaemonRequest::Displaced { .. }
+        | DaemonRequest::CheckKernelTcp { .. }
         | DaemonRequest::Jobs { .. }
         | DaemonRequest::Inspect { .. }
-        | DaemonRequest::Sockets { .. }
         | DaemonRequest::Logs { .. }
         | DaemonRequest::LogTimes { .. }
         | DaemonRequest::History(_)
@@ -62,14 +59,14 @@ fn is_read_only(request: &DaemonRequest) -> bool {
         | DaemonRequest::Attach { input: false, .. }
         | DaemonRequest::Doctor { .. }
         | DaemonRequest::Volumes(VolumeRequest::List { .. })
-        | DaemonRequest::Images(api::ImageRequest::List)
-        | DaemonRequest::Gateways(
-            GatewayRequest::Nat(None) | GatewayRequest::Ports | GatewayRequest::Connections { .. },
-        )
-        | DaemonRequest::Addresses(
-            AddressRequest::List | AddressRequest::Blocks | AddressRequest::Check { repair: false },
-        ) => true,
-        DaemonRequest::Balance(request) => **request == api::BalanceRequest::Status,
+        | DaemonRequest::ListImages
+        | DaemonRequest::Nat(None)
+        | DaemonRequest::Ports
+        | DaemonRequest::Connections { .. }
+        | DaemonRequest::Addresses
+        | DaemonRequest::Blocks
+        | DaemonRequest::CheckStore { repair: false }
+        | DaemonRequest::BalanceStatus => true,
         // The shim obeys whatever the daemon forwards.
         DaemonRequest::Ask { question, .. } => {
             [ShimRequest::Status, ShimRequest::Sockets].iter().any(|allowed| *question == serde_json::json!(allowed))

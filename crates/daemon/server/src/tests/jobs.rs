@@ -221,6 +221,6 @@ async fn a_port_is_published_only_once_each_node_routes_to_its_job() {
     port.node_port = 0;
     let mut definition = definition("web", "prog", "A", false);
     definition.network.publish.push(port);
-    let job = a.client.call(&request::Run::new(definition)).await.unwrap();
+    let job = a.client.call(&request::Run::new(Box::new(definition))).await.unwrap();
     assert_eq!(cluster.route(fake_machine::SLOW_ROUTES, job.address), Some(a.peer.ip()));
 }

@@ -179,7 +179,7 @@ impl Daemon {
     }
 
     async fn run_for(&self, name: &str, program: &str, home: &str, restart: bool) -> Result<JobView, ClientError> {
-        self.client.call(&request::Run::new(definition(name, program, home, restart))).await
+        self.client.call(&request::Run::new(Box::new(definition(name, program, home, restart)))).await
     }
 
     async fn jobs(&self) -> JobListing {

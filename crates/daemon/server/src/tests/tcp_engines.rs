@@ -9,7 +9,7 @@ async fn run(daemon: &Daemon, name: &str, node: &str, tcp: Option<TcpEngine>) ->
     let request = serde_json::json!({"name": name, "node": node, "argv": ["prog"], "env": [], "cwd": "/"});
     let mut definition = JobDefinition::new(serde_json::from_value(request).unwrap());
     definition.tcp = tcp;
-    daemon.client.call(&request::Run::new(definition)).await
+    daemon.client.call(&request::Run::new(Box::new(definition))).await
 }
 
 #[tokio::test]

@@ -3,9 +3,10 @@
 use std::cell::Cell;
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use api::{ApiError, Connection, ErrorKind, ImageRef, ImageRequest, Reply};
+use api::{ApiError, Connection, ErrorKind, ImageRef, ImageRemoval, Reply};
 use daemon_node::node::{Node, ping};
 use daemon_node::store::census::Census;
 use daemon_node::store::manifests::Records;
@@ -17,36 +18,29 @@ use lifecycle::Custody;
 use crate::context::StorageContext;
 use crate::{records, registration};
 
-/// Responds to a request.
-///
-/// # Errors
-/// If the connection breaks.
 #[boxed]
-pub async fn serve(node: &Arc<StorageContext>, mut connection: Connection, request: ImageRequest) -> io::Result<()> {
-    match request {
-        ImageRequest::List => connection.send(&Reply::from(list(node).await)).await,
-        ImageRequest::Find(name) => {
-            let found = with(node, move |_, store| Ok(store.find(&name)?.map(|image| image.info()))).await;
-            connection.send(&Reply::from(found)).await
-        }
-        ImageRequest::Receive => {
-            connection.send(&Reply::Ok(())).await?;
-            connection.receive::<()>().await?;
-            let stream = UnixStream::from(connection.take_descriptor().ok_or(io::ErrorKind::InvalidInput)?);
-            connection.send(&Reply::from(receive(node, stream).await)).await
-        }
-        ImageRequest::Borrow { id, layers } => {
-            let borrowed = async {
-                let id = id_of(&ImageRef::new(id, None))?;
-                with(node, move |_, store| store.borrow(&id, layers)).await
-            };
-            connection.send(&Reply::from(borrowed.await)).await
-        }
-        request => connection.send(&Reply::from(remove(node, request).await)).await,
-    }
+pub async fn find(node: &Arc<StorageContext>, name: String) -> Result<Option<ImageInfo>, ApiError> {
+    with(node, move |_, store| Ok(store.find(&name)?.map(|image| image.info()))).await
 }
 
-async fn list(node: &Arc<StorageContext>) -> Result<Vec<ImageInfo>, ApiError> {
+/// Handles [`api::request::ReceiveImage`].
+#[boxed]
+pub async fn receive_from_client(node: &Arc<StorageContext>, mut connection: Connection) -> io::Result<()> {
+    connection.send(&Reply::Ok(())).await?;
+    connection.receive::<()>().await?;
+    let stream = UnixStream::from(connection.take_descriptor().ok_or(io::ErrorKind::InvalidInput)?);
+    connection.send(&Reply::from(receive(node, stream).await)).await
+}
+
+/// Handles [`api::request::BorrowImage`].
+#[boxed]
+pub async fn borrow(node: &Arc<StorageContext>, id: String, layers: Vec<PathBuf>) -> Result<(), ApiError> {
+    let id = id_of(&ImageRef::new(id, None))?;
+    with(node, move |_, store| store.borrow(&id, layers)).await
+}
+
+#[boxed]
+pub async fn list(node: &Arc<StorageContext>) -> Result<Vec<ImageInfo>, ApiError> {
     let mut images = with(node, |_, store| store.list()).await?;
     // The listing works without the cluster store.
     let others =
@@ -55,15 +49,15 @@ async fn list(node: &Arc<StorageContext>) -> Result<Vec<ImageInfo>, ApiError> {
     Ok(images)
 }
 
-async fn remove(node: &Arc<StorageContext>, mut request: ImageRequest) -> Result<Removed, ApiError> {
+#[boxed]
+pub async fn remove(node: &Arc<StorageContext>, mut request: ImageRemoval) -> Result<Removed, ApiError> {
     let (mut is_dry_run, mut is_forced) = (false, false);
     let (name, all) = loop {
         match request {
-            ImageRequest::DryRun(inner) => (is_dry_run, request) = (true, *inner),
-            ImageRequest::Force(inner) => (is_forced, request) = (true, *inner),
-            ImageRequest::Remove(name) => break (Some(name), false),
-            ImageRequest::Prune { all } => break (None, all),
-            _ => return Err(ApiError::new(ErrorKind::Invalid, "this daemon doesn't know the request")),
+            ImageRemoval::DryRun(inner) => (is_dry_run, request) = (true, *inner),
+            ImageRemoval::Force(inner) => (is_forced, request) = (true, *inner),
+            ImageRemoval::Remove(name) => break (Some(name), false),
+            ImageRemoval::Prune { all } => break (None, all),
         }
     };
     let force = format!("migd image rm --force {}", ShellWord(name.as_deref().unwrap_or("IMAGE")));

@@ -3,18 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::request::respond;
 use api::{
-    ApiError, ErrorKind, GatewayConnections, GatewayId, GatewayRequest, JobNetwork, NetworkRules, NodeAddress,
+    ApiError, ErrorKind, GatewayConnections, GatewayId, JobNetwork, NetworkRules, NodeAddress, PublishedPort,
     ShimRequest,
 };
 use cluster_addr::JobRecord;
 use daemon_node::node::members::Member;
 use daemon_node::node::shim_client::SHIM_TIMEOUT;
 use daemon_node::node::{Node, locate};
-use daemon_node::obstacles::too_old;
 use daemon_node::peer::protocol::{GatewayHealth, PortRecord};
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use serde_json::Value;
 use tokio::task::JoinSet;
@@ -25,44 +23,40 @@ use crate::network::context::NetworkContext;
 /// How long another node may take to apply the settings, or to report a job's connections.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Handles a request.
-///
-/// # Errors
-/// Why the request failed.
+/// Changes the cluster's NAT setting if one is `wanted`, and returns the setting that applies.
 #[boxed]
-pub async fn handle(node: &Arc<NetworkContext>, request: GatewayRequest) -> Result<Value, ApiError> {
-    match request {
-        GatewayRequest::Nat(wanted) => {
-            node.store.cluster()?;
-            if let Some(enabled) = wanted {
-                let written = records::set_nat(&*node.store.client(), enabled).await;
-                written.map_err(|error| node.store.report_error(error.into()))?;
-                sync_all(node).await;
-            }
-            super::sync(node).await?;
-            respond::<api::request::Nat>(node.gateways.settings().is_some_and(|settings| settings.nat == Some(true)))
-        }
-        GatewayRequest::Ports => {
-            let ports = node.gateways.settings().unwrap_or_default().ports.into_values();
-            respond::<api::request::Ports>(Vec::from_iter(ports.map(|record| (record.job.into(), record.port))))
-        }
-        GatewayRequest::Connections { node: name } => {
-            let mut asked = JoinSet::new();
-            // A cluster without gateways needn't ask its jobs.
-            if node.machine.gateway_status().is_some_and(|status| !status.view.gateways.is_empty()) {
-                for record in node.job_cache.all() {
-                    let node = Arc::clone(node);
-                    asked.spawn(
-                        async move { network_of(&node, &record).await.map(|found| named(&node, &record, &found)) },
-                    );
-                }
-            }
-            let all = asked.join_all().await.into_iter().flatten().flatten();
-            let mut through_node: Vec<_> = all.filter(|connections| connections.node == name).collect();
-            through_node.sort_by(|a, b| a.job.cmp(&b.job));
-            respond::<api::request::Connections>(through_node)
+pub async fn nat(node: &Arc<NetworkContext>, wanted: Option<bool>) -> Result<bool, ApiError> {
+    node.store.cluster()?;
+    if let Some(enabled) = wanted {
+        let written = records::set_nat(&*node.store.client(), enabled).await;
+        written.map_err(|error| node.store.report_error(error.into()))?;
+        sync_all(node).await;
+    }
+    super::sync(node).await?;
+    Ok(node.gateways.settings().is_some_and(|settings| settings.nat == Some(true)))
+}
+
+/// The published ports with their jobs' IDs.
+pub fn ports(node: &NetworkContext) -> Vec<(String, PublishedPort)> {
+    let ports = node.gateways.settings().unwrap_or_default().ports.into_values();
+    ports.map(|record| (record.job.into(), record.port)).collect()
+}
+
+/// The connections that pass through the gateway of the node with this name.
+#[boxed]
+pub async fn connections(node: &Arc<NetworkContext>, name: &str) -> Vec<GatewayConnections> {
+    let mut asked = JoinSet::new();
+    // A cluster without gateways needn't ask its jobs.
+    if node.machine.gateway_status().is_some_and(|status| !status.view.gateways.is_empty()) {
+        for record in node.job_cache.all() {
+            let node = Arc::clone(node);
+            asked.spawn(async move { network_of(&node, &record).await.map(|found| named(&node, &record, &found)) });
         }
     }
+    let all = asked.join_all().await.into_iter().flatten().flatten();
+    let mut through_node: Vec<_> = all.filter(|connections| connections.node == name).collect();
+    through_node.sort_by(|a, b| a.job.cmp(&b.job));
+    through_node
 }
 
 /// Adds a job's rules and its connections through gateways to the details of `migd inspect`.
@@ -82,7 +76,7 @@ pub async fn add_details(node: &Node, job: &str, detail: &mut Value) {
     }
 }
 
-/// Asks the shim that has the job's sockets. `None` if it doesn't respond, or is of an earlier release.
+/// Asks the shim that has the job's sockets. `None` if it doesn't respond.
 async fn network_of(node: &Node, job: &JobRecord) -> Option<JobNetwork> {
     if job.address_node() == node.name {
         let job = locate::local(&node.jobs, job.id.as_str()).ok()?;
@@ -98,9 +92,7 @@ fn named(node: &Node, job: &JobRecord, network: &JobNetwork) -> Vec<GatewayConne
     let members = node.members.all();
     let name = |(id, counts): &(GatewayId, _)| {
         let member = members.iter().find(|member| GatewayId::of_node(member.record.peer.ip()) == *id)?;
-        let mut through = GatewayConnections::default();
-        (through.job, through.node, through.counts) = (job.name.clone(), member.record.name.clone(), *counts);
-        Some(through)
+        Some(GatewayConnections { job: job.name.clone(), node: member.record.name.clone(), counts: *counts })
     };
     network.gateways.iter().filter_map(name).collect()
 }
@@ -121,21 +113,12 @@ pub async fn publish(node: &Arc<NetworkContext>, job: &JobRecord, rules: &Networ
             format!("can't publish port {port}/{transport} of job {}: {cause}", job.name),
         )
     };
-    // An earlier release would publish the port on all addresses.
-    for member in node.members.all().iter().filter(|_| rules.publish.iter().any(|port| port.address.is_some())) {
-        if member.record.name != node.name
-            && node.peers.supports(member.record.peer, Feature::Settings).await.is_ok_and(|has| !has)
-        {
-            return Err(too_old(&member.record.name, "can't publish a port on a single address"));
-        }
-    }
     let claimed = records::claim(&*node.store.client(), job, rules).await;
     if let Some(holder) = claimed.map_err(|error| node.store.report_error(error.into()))? {
         let hint = format!("choose another port, or stop that job: migd kill {}", holder.name);
         return Err(refusal(&holder, format!("job {} has it", holder.name)).hint(hint));
     }
     for (name, health) in sync_all(node).await {
-        let Some(health) = health else { return Err(too_old(&name, "can't publish ports")) };
         if let Some((record, error)) = health.unbound.iter().find(|(record, _)| record.job == job.id) {
             let port = record.port.node_port;
             let hint = format!("choose another port, or find its program on node {name}: ss -tulpn sport = {port}");
@@ -146,7 +129,7 @@ pub async fn publish(node: &Arc<NetworkContext>, job: &JobRecord, rules: &Networ
 }
 
 /// Makes all live nodes apply the settings. Returns the responses by node, with `None` for an earlier release.
-pub(crate) async fn sync_all(node: &Arc<NetworkContext>) -> Vec<(String, Option<GatewayHealth>)> {
+pub(crate) async fn sync_all(node: &Arc<NetworkContext>) -> Vec<(String, GatewayHealth)> {
     // A node may have joined since the last heartbeat.
     node.members.refresh().await;
     let mut asked = JoinSet::new();
@@ -155,7 +138,7 @@ pub(crate) async fn sync_all(node: &Arc<NetworkContext>) -> Vec<(String, Option<
         let node = Arc::clone(node);
         let other = NodeAddress { name: member.record.name, peer: member.record.peer, hops: member.record.hops };
         asked.spawn(async move {
-            let health = tokio::time::timeout(RESPONSE_TIMEOUT, sync_node(&node, &other)).await.ok()?.ok()?;
+            let health = tokio::time::timeout(RESPONSE_TIMEOUT, sync_node(&node, &other)).await.ok()?.ok()??;
             Some((other.name, health))
         });
     }
@@ -170,9 +153,6 @@ pub(crate) async fn sync_all(node: &Arc<NetworkContext>) -> Vec<(String, Option<
 pub async fn sync_node(node: &Arc<NetworkContext>, other: &NodeAddress) -> Result<Option<GatewayHealth>, ApiError> {
     if other.name == node.name {
         return super::sync(node).await.map(Some);
-    }
-    if !node.peers.supports(other.peer, Feature::Network).await? {
-        return Ok(None);
     }
     Ok(Some(node.peers.request_within(other.peer, request::SyncGateway, RESPONSE_TIMEOUT).await?))
 }
