@@ -358,27 +358,6 @@ mod tests {
     }
 
     #[test]
-    fn old_spellings_parse_like_the_new_ones() {
-        let url = "etcd:http://192.0.2.1:2379";
-        for (command, old, new, value) in [
-            ("cluster", "migrate-directory", "migrate-store", url),
-            ("cluster init", "--directory", "--store", url),
-            ("cluster token", "--valid", "--ttl", "30m"),
-            ("cluster secure", "--without-absent", "--skip-unreachable", ""),
-            ("lab up", "--directory", "--store", "etcd"),
-            ("lab up", "--plain", "--unencrypted", ""),
-            ("demo", "--directory", "--store", "etcd"),
-            ("bench throughput", "--with-plain", "--with-unencrypted", ""),
-            ("bench downtime", "--with-plain", "--with-unencrypted", ""),
-        ] {
-            let parsed = |word| format!("{:?}", parse(format!("migd {command} {word} {value}").trim_end()).unwrap());
-            assert_eq!(parsed(old), parsed(new));
-            let help = parse(&format!("migd {command} --help")).unwrap_err().to_string();
-            assert!(help.contains(new) && !help.contains(old), "{help}");
-        }
-    }
-
-    #[test]
     fn variables_have_a_name() {
         assert_eq!(parse_variable("A=b=c"), Ok(("A".into(), Some("b=c".into()))));
         assert_eq!(parse_variable("A="), Ok(("A".into(), Some(String::new()))));

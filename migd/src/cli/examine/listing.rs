@@ -93,8 +93,7 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
         for job in &list.jobs {
             rows.push(row(job, pages_at(&client, job).await.as_deref(), now, args.no_trunc));
         }
-        // A daemon of an earlier release has no published ports.
-        let ports = client.call(&request::Ports::new()).await.unwrap_or_default();
+        let ports = client.call(&request::Ports::new()).await?;
         if ports.is_empty() {
             print_table(header, rows.into_iter())?;
         } else {
@@ -271,7 +270,7 @@ pub async fn nodes(target: &Target, args: NodesArgs) -> anyhow::Result<ExitCode>
     let client = target.client()?;
     let list = client.call(&request::Nodes::new()).await?;
     warn(&list.warnings);
-    let nodes = placement::with_labels(&client, list.nodes).await;
+    let nodes = placement::with_labels(&client, list.nodes).await?;
     if args.json {
         print_json(&nodes)?;
     } else {

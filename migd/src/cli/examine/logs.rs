@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use crate::cli::Target;
 use crate::cli::shared::streams::{Sink, open_with_retry};
 use crate::cli::shared::{duration, failure, output};
-use api::{AttachEvent, Client, ClientError, Connection, ErrorKind, JobView, Output, Stream, request, unix_ms};
+use api::{AttachEvent, Client, ClientError, Connection, JobView, Output, Stream, request, unix_ms};
 
 /// Delay before the times are requested again. It also limits the rate of requests while a busy job is followed.
 const LOOKUP_DELAY: Duration = Duration::from_millis(50);
@@ -83,13 +83,8 @@ pub async fn logs(target: &Target, args: LogsArgs) -> anyhow::Result<ExitCode> {
     let mut shared = None;
     for (index, log) in logs.into_iter().enumerate() {
         let mut clock = Clock::new(&log);
-        // Daemons of earlier releases reject the request.
-        if let Err(ClientError::Api(error)) = clock.look_up().await
-            && error.kind == ErrorKind::Invalid
-        {
-            anyhow::ensure!(!needs_times, error);
-            clock.is_available = false;
-        }
+        // After a failure, the first line repeats the lookup.
+        let _ = clock.look_up().await;
         // Followed logs share a queue, because merging by time would wait for the next line of each.
         let sender = shared.clone().unwrap_or_else(|| {
             let (sender, queue) = mpsc::channel(LINES_AHEAD);
@@ -202,13 +197,12 @@ struct Clock {
     /// The [`host::job_log::Times::parts`] that were not passed yet.
     parts: VecDeque<(u64, u64)>,
     next: Cursor,
-    is_available: bool,
 }
 
 impl Clock {
     fn new(log: &Log) -> Clock {
         let (client, job) = (log.client.clone(), log.job.id.clone());
-        Clock { client, job, parts: VecDeque::new(), next: Cursor::default(), is_available: true }
+        Clock { client, job, parts: VecDeque::new(), next: Cursor::default() }
     }
 
     /// Requests the next times. Returns whether there are any.
@@ -223,7 +217,7 @@ impl Clock {
     /// been removed meanwhile.
     async fn time_of(&mut self, offset: u64) -> u64 {
         let mut failures = 0;
-        while self.is_available {
+        loop {
             self.parts.drain(..self.parts.partition_point(|(end, _)| *end <= offset));
             if let Some((_, time_ms)) = self.parts.front() {
                 return *time_ms;
@@ -232,12 +226,10 @@ impl Clock {
             self.next.offset = offset;
             match self.look_up().await {
                 Ok(true) => {}
-                Err(ClientError::Api(error)) if error.kind == ErrorKind::Invalid => self.is_available = false,
                 _ if failures < LOOKUP_FAILURES_MAX => failures += 1,
                 _ => self.parts.push_back((offset.saturating_add(MAX_PIECE as u64), unix_ms())),
             }
         }
-        unix_ms()
     }
 }
 

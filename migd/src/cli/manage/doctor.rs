@@ -38,7 +38,7 @@ pub async fn doctor(target: &Target, args: DoctorArgs) -> anyhow::Result<ExitCod
     let requests = (request::Doctor::new(node.clone()), request::CheckKernelTcp::new(node));
     let (report, kernel_tcp, points) =
         tokio::join!(client.call(&requests.0), client.call(&requests.1), single_points::fetch(&client));
-    // An older daemon doesn't know that request, and the report covers a node that doesn't respond.
+    // The report covers a node that doesn't respond.
     let notes = Vec::from_iter(kernel_tcp.ok().flatten().map(|obstacle| obstacle.message));
     let report = match report {
         Ok(report) => report,

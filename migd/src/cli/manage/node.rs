@@ -151,7 +151,6 @@ impl Losses {
         let jobs = request::Jobs::new(true);
         let volumes = request::Volumes::new(VolumeRequest::List { volume: None });
         let (listing, volumes) = tokio::join!(client.call(&jobs), client.call(&volumes));
-        // A daemon of an early release has no volumes.
         let mut volumes = volumes.map(|list| list.volumes).unwrap_or_else(|error| {
             output::note(&format!("can't list the volumes of node {node}: {error}"));
             Vec::new()

@@ -43,7 +43,7 @@ pub async fn status(target: &Target, args: StatusArgs) -> anyhow::Result<ExitCod
     let points = async { Ok(single_points::fetch(&client).await) };
     let (daemon, NodeList { nodes, mut warnings }, jobs, points): (DaemonStatus, _, JobListing, _) =
         tokio::try_join!(client.call(&requests.0), client.call(&requests.1), client.call(&requests.2), points)?;
-    let nodes = crate::cli::run::placement::with_labels(&client, nodes).await;
+    let nodes = crate::cli::run::placement::with_labels(&client, nodes).await?;
     warnings.extend(jobs.warnings);
     warnings.dedup();
     warn(&warnings);

@@ -226,7 +226,6 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
     Ok(ExitCode::SUCCESS)
 }
 
-/// Adds the options in a form that a daemon of an earlier release refuses.
 fn qualify(request: VolumeRequest, force: bool, dry_run: bool) -> VolumeRequest {
     let request = if force { VolumeRequest::Force(Box::new(request)) } else { request };
     if dry_run { VolumeRequest::DryRun(Box::new(request)) } else { request }

@@ -152,18 +152,8 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
 /// Adds the state of the job's files, which its daemon recorded during the pause. Must run on a thread that may block.
 fn add_storage(control: &Path, job: &str, about: &[u8]) -> std::io::Result<Vec<u8>> {
     let (client, request) = (Client::new(control), request::CheckpointStorage::new(job.to_owned()));
-    let storage = match tokio::runtime::Handle::current().block_on(client.call(&request)) {
-        // A daemon of an earlier release doesn't know the request.
-        Err(ClientError::Api(error)) if error.kind == ErrorKind::Invalid => None,
-        storage => storage.map_err(std::io::Error::other)?,
-    };
+    let storage = tokio::runtime::Handle::current().block_on(client.call(&request)).map_err(std::io::Error::other)?;
     Ok(host::json::to_vec(&Metadata { storage, ..serde_json::from_slice(about)? })?)
-}
-
-/// Daemons before release 0.3 reject a restore that says anything about files.
-async fn knows_storage(client: &Client) -> Result<bool, ClientError> {
-    let version = client.call(&request::Status::new()).await?.version;
-    Ok(!["0.1.", "0.2."].iter().any(|release| version.starts_with(release)))
 }
 
 /// Shuts down the connection, which makes the shim abort the checkpoint.
@@ -227,7 +217,7 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
     let mut storage = storage.unwrap_or_default();
     if args.ignore_file_identity {
         storage.identities.clear();
-    } else if knows_storage(&client).await? {
+    } else {
         storage.offer = file.offer()?.process;
     }
     let begin = async {

@@ -186,7 +186,7 @@ async fn sleep_until(deadline: Option<Instant>) {
 /// Names the connections that a reboot of the node would cut, because they still pass through its gateway.
 async fn note_connections(client: &Client, report: &mut DrainReport) {
     let request = request::Connections::new(report.node.clone());
-    // A daemon of an earlier release has no gateway.
+    // The drain's outcome stands even if the daemon has gone meanwhile.
     for through in client.call(&request).await.unwrap_or_default() {
         let (job, node, counts) = (sanitize(&through.job), &report.node, through.counts);
         let note = format!("job {job} has {counts} through node {node}, which a reboot of that node would cut");
@@ -206,7 +206,7 @@ async fn predict(client: &Client, report: &DrainReport, options: &MigrationOptio
             let (client, id) = (client.clone(), job.id.clone());
             checks.spawn(async move { (id, client.call(&request).await) });
         }
-        // The plan is useful without predictions, for example from a daemon of an earlier release.
+        // The plan is useful without predictions.
         for (id, check) in checks.join_all().await.into_iter().filter_map(|(id, check)| Some((id, check.ok()?))) {
             check.notes.iter().for_each(|note| output::note(&sanitize(&format!("{}: {note}", check.job))));
             predictions.extend(check.prediction.map(|prediction| (id, prediction)));

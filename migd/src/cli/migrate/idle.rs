@@ -23,7 +23,6 @@ pub async fn drain(client: &Client, node: &str, mode: Mode, items: &mut Vec<Idle
         Err(ClientError::Api(error)) if error.kind == ErrorKind::Unavailable && mode != Mode::Leave => {
             return Err(error.into());
         }
-        // A daemon of an earlier release doesn't know the request.
         planned => planned.unwrap_or_else(|_| {
             output::note(&format!(
                 "any stopped jobs and unused volumes stay on node {node}: the daemon can't list them"

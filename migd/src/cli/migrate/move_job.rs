@@ -90,9 +90,6 @@ pub async fn move_job(target: &Target, args: MoveArgs) -> anyhow::Result<ExitCod
     let to = node_name(&client, to);
     let mut options = args.files.to_options(&args.volume)?;
     (options.sockets, options.tcp, options.limits) = (args.sockets, args.tcp, args.limits.to_limits());
-    if args.tcp.is_some() {
-        crate::cli::shared::new_options::require_support(&client, "--tcp").await?;
-    }
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut first_failure = None;
     for job in jobs {
@@ -233,13 +230,7 @@ async fn dry_run(client: &Client, request: &request::CheckMigration, json: bool)
 
 /// Prints the obstacles of a refusal under a headline, and returns the exit status.
 pub fn report_refusal(headline: &str, refusal: &MigrationOutcome) -> ExitCode {
-    let lines = match refusal {
-        // From a daemon of an earlier release.
-        MigrationOutcome::Refused { reasons, obstacles } if obstacles.is_empty() => {
-            reasons.iter().map(|reason| format!("\n  {reason}")).collect()
-        }
-        _ => obstacle_lines(refusal.obstacles()),
-    };
+    let lines = obstacle_lines(refusal.obstacles());
     let hint = api::are_transient(refusal.obstacles()).then_some("this is temporary; trying again is safe");
     failure::report(failure::REFUSED, &format!("{headline}:{lines}"), hint)
 }

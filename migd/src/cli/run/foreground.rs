@@ -61,31 +61,22 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     };
     let storage = args.storage.into_request(is_container);
     let network = api::NetworkRules::new(args.publish, args.allow);
-    let mut definition = api::JobDefinition::with(request, storage, network);
+    let mut definition = api::JobDefinition { storage, network, ..api::JobDefinition::new(request) };
     args.constraints.to_update().apply_to(&mut definition.constraints);
     definition
         .update_standby(&args.standby.to_update())
         .map_err(|problem| api::ApiError::new(api::ErrorKind::Invalid, problem))?;
     (definition.net_threads, definition.tcp) = (args.net_threads, args.tcp);
-    if let Some(option) =
-        args.tcp.map(|_| "--tcp").or(definition.needs_standby_support().then_some("--standby or --failover"))
-    {
-        crate::cli::shared::new_options::require_support(&client, option).await?;
-    }
     args.terminal.apply(&mut definition, args.detach)?;
     args.lifecycle.apply(&mut definition, args.detach, args.ready.wait);
     // This depends on the restart policy.
     args.health.apply(&mut definition)?;
     args.container.apply(&client, &mut definition, overrides).await?;
     args.settings.apply(&mut definition);
-    if let Some(option) = definition.docker_option() {
-        crate::cli::shared::new_options::require_support(&client, option).await?;
-    }
     let (is_foreground, reader) = (!args.detach && !args.ready.wait, ReaderId(random_id()?));
     definition.first_reader = is_foreground.then(|| api::FirstReader::new(reader));
     let job = match args.job {
         Some(job) => {
-            crate::cli::shared::new_options::require_support(&client, "--job").await?;
             let request = api::LifecycleRequest::AddContainer(Box::new(definition));
             client.call(&request::Lifecycle::new(job, request)).await?.job.base
         }

@@ -106,8 +106,10 @@ pub struct LabelledNode {
 }
 
 /// Adds the labels to a list of nodes.
-pub async fn with_labels(client: &Client, nodes: Vec<NodeView>) -> Vec<LabelledNode> {
-    // A daemon of an earlier release has no labels.
-    let mut all = client.call(&request::ListLabels::new()).await.unwrap_or_default();
-    nodes.into_iter().map(|view| LabelledNode { labels: all.remove(&view.name).unwrap_or_default(), view }).collect()
+pub async fn with_labels(client: &Client, nodes: Vec<NodeView>) -> Result<Vec<LabelledNode>, api::ClientError> {
+    let mut all = client.call(&request::ListLabels::new()).await?;
+    Ok(nodes
+        .into_iter()
+        .map(|view| LabelledNode { labels: all.remove(&view.name).unwrap_or_default(), view })
+        .collect())
 }

@@ -161,7 +161,6 @@ impl Watch<'_> {
     async fn is_settled(&self, age: Duration) -> bool {
         let Some(sockets) = self.ask::<Vec<SocketDescription>>(ShimRequest::Sockets).await else { return false };
         let listens = sockets.iter().any(|socket| socket.state == "LISTEN");
-        // An older shim doesn't know the request.
         let is_idle = async || !self.ask(HealthRequest::IsBusy).await.unwrap_or(false);
         match (listens, age >= SETTLE_TIME) {
             (false, false) => false,

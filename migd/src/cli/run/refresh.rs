@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use api::{LifecycleRequest, request};
 
 use crate::cli::Target;
-use crate::cli::shared::{failure, new_options, output};
+use crate::cli::shared::{failure, output};
 
 /// Arguments of `migd refresh`.
 #[derive(Debug, clap::Args)]
@@ -23,7 +23,6 @@ pub struct RefreshArgs {
 /// A failure of one job doesn't stop the others.
 pub async fn refresh(target: &Target, args: RefreshArgs) -> anyhow::Result<ExitCode> {
     let (client, mut code) = (target.client()?, ExitCode::SUCCESS);
-    new_options::require_support(&client, "migd refresh").await?;
     for job in args.jobs {
         match client.call(&request::Lifecycle::new(job, LifecycleRequest::Refresh)).await {
             Ok(report) => output::result(&report.job, &format!("{}\n", report.job.name))?,

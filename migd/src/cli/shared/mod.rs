@@ -4,7 +4,6 @@ pub mod archive;
 pub mod duration;
 pub mod env_file;
 pub mod failure;
-pub mod new_options;
 pub mod output;
 pub mod progress;
 pub mod resources;

@@ -6,7 +6,7 @@ use api::{Client, SinglePoint, request};
 /// The most entries in the text form.
 const SHOWN_MAX: usize = 10;
 
-/// Fetches them. A daemon of an earlier release reports none.
+/// Fetches them. A failure yields none, because the command's main request reports it.
 pub async fn fetch(client: &Client) -> Vec<SinglePoint> {
     client.call(&request::SinglePoints::new()).await.unwrap_or_default()
 }

@@ -20,7 +20,7 @@ pub struct TokenArgs {
     #[command(subcommand)]
     command: Option<TokenCommand>,
     /// Lifetime of the token, such as 30m or 7d
-    #[arg(long, alias = "valid", value_name = "DURATION", default_value = "1h", value_parser = duration::parse)]
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration::parse)]
     ttl: Duration,
     /// Create a single-use token for a machine that replaces this lost node and takes its name
     #[arg(long, value_name = "NODE")]
@@ -62,7 +62,7 @@ pub struct ExpelArgs {
 #[derive(Debug, clap::Args)]
 pub struct SecureArgs {
     /// Proceed without unreachable nodes; they will need a join token to rejoin
-    #[arg(long, alias = "without-absent")]
+    #[arg(long)]
     skip_unreachable: bool,
     /// Print as JSON
     #[arg(long)]

@@ -90,7 +90,6 @@ enum ClusterCommand {
     StopJobs,
     /// Migrate the embedded cluster store to an external etcd cluster
     #[command(
-        alias = "migrate-directory",
         after_help = "Running jobs are not affected, but for a moment no job can be started or migrated. All nodes \
         switch to etcd automatically. If the command fails, the embedded store remains in use."
     )]

@@ -36,7 +36,7 @@ pub struct InitArgs {
     prefixes: Vec<IpNet>,
     /// Keep the cluster store in an external etcd cluster: `etcd:http://HOST:PORT[,http://HOST:PORT...][/KEY-PREFIX]`
     /// [default: the embedded store]
-    #[arg(long, alias = "directory", value_name = "URL")]
+    #[arg(long, value_name = "URL")]
     store: Option<EtcdLocation>,
     #[command(flatten)]
     service: ServiceArgs,
@@ -79,8 +79,7 @@ pub async fn init(args: InitArgs) -> anyhow::Result<ExitCode> {
         let prefixes: Vec<_> = args.prefixes.iter().map(|prefix| format!("\"{prefix}\"")).collect();
         lines.push(format!("prefix = [{}]", prefixes.join(", ")));
     }
-    // The key's old name, which daemons of earlier releases also read.
-    lines.extend(args.store.map(|url| format!("directory = \"{url}\"")));
+    lines.extend(args.store.map(|url| format!("store = \"{url}\"")));
     let Some(status) = service.start(&lines).await? else { return Ok(ExitCode::SUCCESS) };
     let request = request::CreateToken::new(TOKEN_TTL.as_secs(), None);
     let token = service.client().call(&request).await?;
