@@ -213,7 +213,7 @@ impl Server {
                 .await
             }
             ShimRequest::MoveOutWithFiles { target, epoch, files } => {
-                let mut plan = FilePlan {
+                let plan = FilePlan {
                     copied: files.into_iter().map(|path| std::path::PathBuf::from(path).into()).collect(),
                     has_last_round: true,
                     ..Default::default()

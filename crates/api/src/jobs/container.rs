@@ -1,7 +1,6 @@
 //! Jobs that run from an image, and requests about a node's images.
 
 use std::fmt;
-use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 

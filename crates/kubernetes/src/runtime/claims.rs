@@ -34,7 +34,7 @@ pub fn standby(volumes: &Volumes) -> anyhow::Result<Option<Standby>> {
     let intervals = files.map(|file| Ok(humantime::parse_duration(&fs::read_to_string(file)?)?));
     let intervals = intervals.collect::<anyhow::Result<Vec<_>>>().context("can't read a claim's standby interval")?;
     let Some(shortest) = intervals.into_iter().min() else { return Ok(None) };
-    let mut standby = Standby { interval_ms: shortest.as_millis().try_into()?, ..Default::default() };
+    let standby = Standby { interval_ms: shortest.as_millis().try_into()?, ..Default::default() };
     Ok(Some(standby))
 }
 

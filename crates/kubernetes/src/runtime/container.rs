@@ -292,7 +292,7 @@ impl Container {
         let (pod, mut definition) = (&self.pod, self.translation.definition.clone());
         let (Some(name), Some(job)) = (&self.name, &job) else {
             if job.is_some() {
-                let mut options = StopOptions { signal: Some(SIGKILL), ..Default::default() };
+                let options = StopOptions { signal: Some(SIGKILL), ..Default::default() };
                 pod.request(LifecycleRequest::Stop(options)).await?;
                 pod.daemon.call(&request::Remove::new(pod.job.clone())).await?;
             }

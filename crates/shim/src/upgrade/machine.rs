@@ -121,7 +121,7 @@ impl Upgrade {
         let default_uptime = if options.hold && is_observable { Duration::ZERO } else { MIN_UPTIME };
         let min_uptime = options.min_uptime_ms.map_or(default_uptime, duration);
         let begun = Instant::now();
-        let mut status = UpgradeStatus { begun_ms: unix_ms(), ..Default::default() };
+        let status = UpgradeStatus { begun_ms: unix_ms(), ..Default::default() };
         let mut upgrade = Upgrade {
             stage: Stage::Draining { until: begun + duration(options.grace_ms) },
             options,

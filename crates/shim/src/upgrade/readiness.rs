@@ -67,13 +67,12 @@ impl Readiness {
     /// The first condition that the version doesn't meet, if there is one.
     pub fn lack(&self, job: &Job) -> Option<NotReady> {
         let status = job.plane.take_over(TakeoverStep::Probe);
-        let mut signs = Signs {
+        let signs = Signs {
             closed_port: status.closed_ports.first().copied(),
             silent_port: status.silent_ports.first().copied(),
             has_notified: job.notifications.as_ref().map(|notifications| notifications.is_ready),
             health: self.health.as_ref().map(|health| health.borrow().clone()),
             is_settled: self.since.elapsed() >= self.min_uptime,
-            ..Default::default()
         };
         signs.check().err()
     }

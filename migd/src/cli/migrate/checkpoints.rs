@@ -21,7 +21,7 @@ use crate::cli::shared::failure;
 use crate::cli::shared::output::{self, size};
 use crate::cli::shared::storage::StaleArgs;
 use api::{
-    ApiError, CheckpointBegun, CheckpointSummary, Client, ClientError, Connection, ErrorKind, JobSpec, MigrationEvent,
+    ApiError, CheckpointBegun, CheckpointSummary, Client, Connection, ErrorKind, JobSpec, MigrationEvent,
     MigrationOutcome, RestoreBegun, RestoreRequest, RestoreSummary, StorageSnapshot, request,
 };
 use host::stdout::{print, print_json};

@@ -96,7 +96,7 @@ async fn kill_and_remove(client: &Client, mut job: String) -> Result<(), ClientE
             }
         };
         if needs_stop {
-            let mut options = StopOptions { signal: Some(nix::libc::SIGKILL), ..Default::default() };
+            let options = StopOptions { signal: Some(nix::libc::SIGKILL), ..Default::default() };
             let stopped = client.call(&request::Lifecycle::new(job.clone(), LifecycleRequest::Stop(options))).await;
             // The job may have just failed over.
             stopped.map(drop).or_else(|error| ignore(ErrorKind::Conflict, error))?;

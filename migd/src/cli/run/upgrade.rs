@@ -191,11 +191,11 @@ async fn restart_one(client: &Client, job: &str, timing: &Timing) -> anyhow::Res
     if let Ok(status) = status {
         return follow(client, Report { job, id, node, status }, false).await;
     }
-    let mut options = StopOptions { timeout_ms: timing.time, ..Default::default() };
+    let options = StopOptions { timeout_ms: timing.time, ..Default::default() };
     let request = request::Lifecycle::new(id.clone(), LifecycleRequest::Restart(options));
     let restarted = client.call(&request).await?;
     output::warn(&restarted.warnings);
-    let mut status = UpgradeStatus { stage: UpgradeStage::Finished, ..Default::default() };
+    let status = UpgradeStatus { stage: UpgradeStage::Finished, ..Default::default() };
     Ok(Report { job, id, node: restarted.job.node.clone(), status })
 }
 

@@ -27,7 +27,7 @@ async fn it_refuses_such_jobs_and_is_not_chosen_for_them() {
     assert!(a.jobs().await.jobs.iter().all(|job| job.node == "A"), "{report:?}");
 
     let check = async |tcp| {
-        let mut options = MigrationOptions { tcp, ..Default::default() };
+        let options = MigrationOptions { tcp, ..Default::default() };
         a.client.call(&request::CheckMigration::new("web".into(), OLD_KERNEL.into(), options)).await.unwrap().obstacles
     };
     let [obstacle] = &check(None).await[..] else { panic!("one obstacle") };

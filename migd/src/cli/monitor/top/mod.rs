@@ -105,7 +105,7 @@ async fn interact(
 }
 
 async fn fetch(client: &Client) -> anyhow::Result<Figures> {
-    let mut recent = HistoryQuery {
+    let recent = HistoryQuery {
         since_ms: Some(api::unix_ms().saturating_sub(RECENT_MS)),
         last: Some(screen::MIGRATIONS_MAX),
         ..Default::default()
