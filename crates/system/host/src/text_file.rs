@@ -1,8 +1,9 @@
-//! Reads a small text file that a user wrote, such as the configuration or an `--env-file`.
+//! Reads a small text file that a user wrote: the configuration, an `--env-file` or a seccomp profile.
 //!
 //! The file may be UTF-8, or UTF-16 with a byte order mark, and its lines may end in LF, CRLF or CR. It is read once
-//! and never beyond the limit, so it may also be a pipe or a device.
+//! and only up to the limit, so it may also be a pipe or a device.
 
+use std::char::REPLACEMENT_CHARACTER;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -11,92 +12,62 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 /// The end-of-file character of DOS, which `copy` on Windows still appends.
 const SUBSTITUTE: char = '\u{1a}';
 
-/// The reason why a text file can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TextFileError {
-    /// The file can't be opened or read.
     #[error("can't read {}: {error}", path.display())]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The error of open(2) or read(2).
-        error: io::Error,
-    },
-    /// The file is larger than the limit.
+    Unreadable { path: PathBuf, error: io::Error },
     #[error("{}:{line}: the file is larger than the limit of {limit_mib} MiB", path.display())]
-    TooLarge {
-        /// The file.
-        path: PathBuf,
-        /// The line that crosses the limit, counted from 1.
-        line: usize,
-        /// The limit.
-        limit_mib: u32,
-    },
+    TooLarge { path: PathBuf, line: usize, limit_mib: u32 },
     /// The file is binary, or in another encoding.
     #[error(
         "{}:{line}: found {found}, but the file must be text of at most {limit_mib} MiB; save it as UTF-8",
         path.display()
     )]
-    NotText {
-        /// The file.
-        path: PathBuf,
-        /// The line of the first defect, counted from 1.
-        line: usize,
-        /// The defect.
-        found: &'static str,
-        /// The limit.
-        limit_mib: u32,
-    },
+    NotText { path: PathBuf, line: usize, found: String, limit_mib: u32 },
 }
 
 /// Returns the file's text without byte order marks, and with LF as its only line ending.
-///
-/// # Errors
-/// See [`TextFileError`].
 pub fn read(path: &Path, limit_mib: u32) -> Result<String, TextFileError> {
-    let (limit, path) = (u64::from(limit_mib) << 20, path.to_owned());
-    let (mut bytes, mut excess) = (Vec::new(), Vec::new());
-    let read = File::open(&path).and_then(|file| {
-        // After the end of input, another read from a terminal would block.
-        if u64::try_from((&file).take(limit).read_to_end(&mut bytes)?) == Ok(limit) {
-            file.take(1).read_to_end(&mut excess)?;
-        }
-        Ok(())
-    });
-    if let Err(error) = read {
-        return Err(TextFileError::Unreadable { path, error });
-    }
-    let (text, defect) = decode(&bytes);
-    let text = normalize(&text);
-    let line_after = |text: &str| text.matches('\n').count() + 1;
-    if let Some((before, _)) = text.split_once('\0') {
-        return Err(TextFileError::NotText { path, line: line_after(before), found: "a NUL character", limit_mib });
-    }
-    match defect {
-        // The limit may have split a character.
-        _ if !excess.is_empty() && defect.is_none_or(|(_, rest_bytes)| rest_bytes < 4) => {
-            Err(TextFileError::TooLarge { path, line: line_after(&text), limit_mib })
-        }
-        Some((found, _)) => Err(TextFileError::NotText { path, line: line_after(&text), found, limit_mib }),
-        None => Ok(text),
-    }
+    read_text(path, limit_mib, Malformed::Reject)
 }
 
-/// The text up to the first defect; and that defect, with the number of bytes from there to the end.
-fn decode(bytes: &[u8]) -> (String, Option<(&'static str, usize)>) {
-    let unit = match bytes {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => {
-            let text = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-            let rest = bytes.len() - text.len();
-            return (text.to_owned(), (rest > 0).then_some(("bytes that are not UTF-8", rest)));
-        }
+/// As [`read`], but replaces malformed bytes with U+FFFD. It is for formats in which only comments may be non-ASCII.
+pub fn read_lossy(path: &Path, limit_mib: u32) -> Result<String, TextFileError> {
+    read_text(path, limit_mib, Malformed::Replace)
+}
+
+#[derive(PartialEq)]
+enum Malformed {
+    Reject,
+    Replace,
+}
+
+fn read_text(path: &Path, limit_mib: u32, malformed: Malformed) -> Result<String, TextFileError> {
+    let (limit, path) = (u64::from(limit_mib) << 20, path.to_owned());
+    let mut bytes = Vec::new();
+    let is_too_large = match File::open(&path).and_then(|file| file.take(limit + 1).read_to_end(&mut bytes)) {
+        Ok(length) => length as u64 > limit,
+        Err(error) => return Err(TextFileError::Unreadable { path, error }),
     };
-    let units = bytes.as_chunks().0.iter().copied().map(unit);
-    let text: String = char::decode_utf16(units).map_while(Result::ok).collect();
-    let rest = bytes.len() - 2 * text.encode_utf16().count();
-    (text, (rest > 0).then_some(("bytes that are not UTF-16", rest)))
+    bytes.truncate(bytes.len() - usize::from(is_too_large));
+
+    let (text, encoding, has_replaced) = encoding_rs::UTF_8.decode(&bytes);
+    // The limit may have split a character.
+    let text = normalize(if is_too_large { text.trim_end_matches(REPLACEMENT_CHARACTER) } else { &text });
+    let is_defect =
+        |it: char| it == '\0' || it == REPLACEMENT_CHARACTER && has_replaced && malformed == Malformed::Reject;
+    let line_at = |offset: usize| text[..offset].matches('\n').count() + 1;
+    match text.match_indices(is_defect).next() {
+        Some((offset, defect)) => {
+            let found = match defect {
+                "\0" => "a NUL character".to_owned(),
+                _ => format!("bytes that are not {}", encoding.name()),
+            };
+            Err(TextFileError::NotText { path, line: line_at(offset), found, limit_mib })
+        }
+        None if is_too_large => Err(TextFileError::TooLarge { path, line: line_at(text.len()), limit_mib }),
+        None => Ok(text),
+    }
 }
 
 fn normalize(text: &str) -> String {
@@ -135,6 +106,15 @@ mod tests {
         }
         assert_eq!(piped(b"").as_deref(), Ok(""));
         assert_eq!(piped("\u{feff}A\r\n\u{feff}B\r\n\u{1a}".as_bytes()).as_deref(), Ok("A\nB\n"));
+    }
+
+    #[test]
+    fn a_lossy_read_replaces_malformed_bytes() {
+        let (reader, mut writer) = io::pipe().unwrap();
+        writer.write_all(b"# \xe4\r\n").unwrap();
+        drop(writer);
+        let path = format!("/proc/self/fd/{}", reader.as_raw_fd());
+        assert_eq!(read_lossy(Path::new(&path), 1).unwrap(), "# \u{fffd}\n");
     }
 
     #[test]

@@ -1,13 +1,12 @@
 //! The JSON format of a profile. Fields that don't affect the filter, such as comments, are dropped.
 
-use std::fs::File;
-use std::io::{self, Read};
 use std::path::Path;
 
+use host::text_file::{self, TextFileError};
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// The longest file that is read.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const FILE_MAX_MIB: u32 = 1;
 
 /// A seccomp profile.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,12 +22,8 @@ pub struct Profile {
 /// Why a profile can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its file is unreadable.
     #[error(transparent)]
-    Read(#[from] io::Error),
-    /// Its file is too long.
-    #[error("it is larger than 1 MiB")]
-    FileTooLarge,
+    Read(#[from] TextFileError),
     /// It isn't in the format.
     #[error(transparent)]
     Format(#[from] serde_json::Error),
@@ -120,17 +115,8 @@ pub(crate) struct Conditions {
 }
 
 impl Profile {
-    /// Reads a file.
-    ///
-    /// # Errors
-    /// If it is unreadable, or not in the format.
     pub fn read(path: &Path) -> Result<Profile, Error> {
-        let mut text = Vec::new();
-        if File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut text)? as u64 > FILE_BYTES_MAX {
-            return Err(Error::FileTooLarge);
-        }
-        // Editors on Windows begin a file with a byte order mark.
-        Ok(serde_json::from_slice(text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text))?)
+        Ok(serde_json::from_str(&text_file::read_lossy(path, FILE_MAX_MIB)?)?)
     }
 }
 

@@ -90,7 +90,7 @@ fn an_invalid_profile_is_explained() {
         let error = result.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
-    assert_matches!(Profile::read("/dev/zero".as_ref()), Err(Error::FileTooLarge));
+    assert_matches!(Profile::read("/dev/zero".as_ref()), Err(Error::Read(_)));
 }
 
 proptest! {

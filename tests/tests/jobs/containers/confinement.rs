@@ -88,7 +88,7 @@ fn an_invalid_or_oversized_profile_is_refused() {
         ("{".to_owned(), "line 1"),
         (r#"{"defaultAction": "ALLOW"}"#.to_owned(), "SCMP_ACT_ALLOW"),
         (long.to_string(), "the limit is 32 KiB"),
-        (" ".repeat(2 << 20), "larger than 1 MiB"),
+        (" ".repeat(2 << 20), "larger than the limit of 1 MiB"),
     ] {
         let file = fixture.path("profile.json");
         std::fs::write(&file, content).unwrap();
