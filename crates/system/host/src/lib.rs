@@ -13,7 +13,7 @@
 //! - [`stdout`]: prints a command's results.
 //! - [`text`]: shows untrusted text, and quotes the words of commands.
 //! - [`text_file`]: reads a file that a user wrote.
-//! - [`units`]: parses sizes.
+//! - [`units`]: parses sizes, and formats sizes and ages.
 
 pub mod cgroups;
 mod cpu_baseline;

@@ -1,4 +1,6 @@
-//! Parses sizes given on the command line or in the configuration file.
+//! Sizes and ages, as users type and read them.
+
+use bytesize::ByteSize;
 
 /// Unit prefixes in ascending order; each is 1024 times the previous one.
 const PREFIXES: [char; 5] = ['k', 'm', 'g', 't', 'p'];
@@ -8,8 +10,8 @@ const PREFIXES: [char; 5] = ['k', 'm', 'g', 't', 'p'];
 /// As with Docker's `--memory`, units are case-insensitive and always binary: `1k`, `1KB` and `1KiB` are all 1024
 /// bytes. A fraction of a byte is rounded down.
 ///
-/// # Errors
-/// A message for the user if the text is not a size, or the size is negative, below one byte or above [`u64::MAX`].
+/// The parsers of bytesize and parse-size have other rules: for the first, `1k` is 1000 bytes, and the second reads
+/// `1 5G` as 15 GiB and rejects `.5G`.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let invalid = || format!("invalid size {text:?}: expected a number and an optional unit, such as 512M or 1.5G");
     let number = text.trim_end_matches(|last: char| last.is_ascii_alphabetic());
@@ -47,6 +49,24 @@ fn unit_bytes(unit: &str) -> Option<u64> {
 /// The values of the decimal digits in `text`; `None` if it contains any other character.
 fn digits(text: &str) -> Option<Vec<u64>> {
     text.chars().map(|digit| digit.to_digit(10).map(u64::from)).collect()
+}
+
+/// Formats a byte count in decimal units, such as `999 B` or `1.5 KB`.
+pub fn format_size(bytes: u64) -> String {
+    ByteSize(bytes).display().si().to_string().to_uppercase()
+}
+
+/// Formats milliseconds in a single unit, rounded down.
+pub fn format_age(ms: u64) -> String {
+    const MINUTE: u64 = 60;
+    const HOUR: u64 = 60 * MINUTE;
+    const DAY: u64 = 24 * HOUR;
+    match ms / 1000 {
+        s if s < 2 * MINUTE => format!("{s}s"),
+        s if s < 2 * HOUR => format!("{}m", s / MINUTE),
+        s if s < 2 * DAY => format!("{}h", s / HOUR),
+        s => format!("{}d", s / DAY),
+    }
 }
 
 #[cfg(test)]
@@ -93,6 +113,18 @@ mod tests {
                 assert!(error.contains(cause) && error.contains(text), "{text:?}: {error}");
             }
         }
+    }
+
+    #[test]
+    fn sizes_are_shown_in_decimal_units() {
+        let sizes = [999, 1_500, 999_950, 2_000_000, 1_234_000_000].map(format_size);
+        assert_eq!(sizes, ["999 B", "1.5 KB", "1.0 MB", "2.0 MB", "1.2 GB"]);
+    }
+
+    #[test]
+    fn ages_have_one_unit() {
+        let ages = [0, 119_999, 120_000, 7_200_000, 200_000_000].map(format_age);
+        assert_eq!(ages, ["0s", "119s", "2m", "2h", "2d"]);
     }
 
     proptest! {

@@ -2,22 +2,18 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+pub use host::units::format_age as age;
+
 /// The longest accepted duration. The limit keeps deadline arithmetic from overflowing.
 const MAX: Duration = Duration::from_hours(u32::MAX as u64);
 
 /// Parses a duration of at least one second, such as `90s`, `1h30m` or `7d`. A bare number means seconds.
-///
-/// # Errors
-/// When the text is not such a duration.
 pub fn parse(text: &str) -> Result<Duration, String> {
     let parsed = parse_any(text).filter(|duration| *duration >= Duration::from_secs(1));
     parsed.ok_or_else(|| "expected a duration of at least one second, such as 90s, 1h30m or 7d".to_owned())
 }
 
 /// Like [`parse`], for a number of milliseconds that may be zero.
-///
-/// # Errors
-/// When the text is not a duration.
 pub fn parse_ms(text: &str) -> Result<u64, String> {
     let parsed = parse_any(text).and_then(|duration| u64::try_from(duration.as_millis()).ok());
     parsed.ok_or_else(|| "expected a duration such as 500ms, 10s or 1m30s".to_owned())
@@ -36,9 +32,6 @@ fn parse_any(text: &str) -> Option<Duration> {
 
 /// Parses a duration ago, a Unix time in seconds, or an RFC 3339 date with an optional time and offset, into milliseconds
 /// since the Unix epoch.
-///
-/// # Errors
-/// When the text is none of these.
 pub fn parse_moment(text: &str) -> Result<u64, String> {
     // Smaller bare numbers are durations.
     const UNIX_TIME_MIN: u64 = 1_000_000_000;
@@ -74,19 +67,6 @@ pub fn moment(unix_ms: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(unix_ms.min(LATEST_MS))
 }
 
-/// Formats milliseconds in a single unit, rounded down.
-pub fn age(ms: u64) -> String {
-    const MINUTE: u64 = 60;
-    const HOUR: u64 = 60 * MINUTE;
-    const DAY: u64 = 24 * HOUR;
-    match ms / 1000 {
-        s if s < 2 * MINUTE => format!("{s}s"),
-        s if s < 2 * HOUR => format!("{}m", s / MINUTE),
-        s if s < 2 * DAY => format!("{}h", s / HOUR),
-        s => format!("{}d", s / DAY),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -114,11 +94,5 @@ mod tests {
         for invalid in ["", "yesterday", "5x", "2001-13-01", "2001-09-10T", "2001-09-10T00:00+1", "2001-09-10Té"] {
             assert!(parse_moment(invalid).is_err(), "{invalid}");
         }
-    }
-
-    #[test]
-    fn ages_have_one_unit() {
-        let ages = [0, 119_999, 120_000, 7_200_000, 200_000_000].map(age);
-        assert_eq!(ages, ["0s", "119s", "2m", "2h", "2d"]);
     }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use host::text::command_line;
 use host::text::{Untrusted, sanitize_json, sanitize_lines};
+pub use host::units::format_size as size;
 use serde::Serialize;
 
 static JSON: AtomicBool = AtomicBool::new(false);
@@ -23,9 +24,6 @@ pub fn is_json() -> bool {
 }
 
 /// Prints a command's result: `value` with `--json`, and otherwise `text`.
-///
-/// # Errors
-/// When standard output can't be written.
 pub fn result(value: &impl Serialize, text: &str) -> io::Result<()> {
     if is_json() { host::stdout::print_json(value) } else { host::stdout::print(text) }
 }
@@ -60,17 +58,4 @@ pub fn warn(warnings: &[String]) {
 /// Keeps untrusted text on one line, as part of a longer output.
 pub fn sanitize(text: &str) -> String {
     Untrusted(text).to_string()
-}
-
-/// Formats a byte count in decimal units.
-pub fn size(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KB", "MB", "GB", "TB"];
-    // Exact enough to be shown with one decimal.
-    let mut value = bytes as f64;
-    let mut unit = 0;
-    while value >= 999.95 && unit + 1 < UNITS.len() {
-        value /= 1000.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", UNITS[unit]) }
 }

@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context;
 
+pub(crate) use report::longest_operation;
 pub use report::{MoveReport, Report};
-pub(crate) use report::{format_bytes, longest_operation};
 
 /// Arguments of `migd demo`.
 #[derive(Debug, clap::Args)]

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
+use host::units::format_size;
 use serde::Serialize;
 
 use super::clients::{Counted, Downloaded, Operation};
@@ -141,9 +142,9 @@ impl Report {
             )?;
             if with_phases {
                 for phase in &one.phases {
-                    writeln!(out, "    {:<15} {:>9.2} ms {:>12}", phase.name, phase.ms, format_bytes(phase.bytes))?;
+                    writeln!(out, "    {:<15} {:>9.2} ms {:>12}", phase.name, phase.ms, format_size(phase.bytes))?;
                 }
-                writeln!(out, "    {} through {from} after the first 200 ms\n", format_bytes(one.bytes_via_old_node))?;
+                writeln!(out, "    {} through {from} after the first 200 ms\n", format_size(one.bytes_via_old_node))?;
             }
         }
         writeln!(
@@ -162,22 +163,9 @@ impl Report {
         writeln!(out, "{} {downloads} downloads, {hash_mismatches} with a wrong SHA-256", verdict(hashes_ok))?;
         let received = if self.message_received { "got" } else { "did NOT get" };
         writeln!(out, "{} the idle subscriber {received} its message", verdict(self.message_received))?;
-        let via = format_bytes(self.bytes_via_old_node);
+        let via = format_size(self.bytes_via_old_node);
         writeln!(out, "{} traffic through the server's former nodes: {via}", verdict(self.bytes_via_old_node == 0))?;
         writeln!(out, "\n{}", if self.ok { "The demo succeeded." } else { "The demo FAILED." })
-    }
-}
-
-/// Formats a byte count in decimal units.
-pub(crate) fn format_bytes(count: u64) -> String {
-    // Shown with one digit; the loss does not matter.
-    #[allow(clippy::cast_precision_loss)]
-    let value = count as f64;
-    match count {
-        0..1_000 => format!("{count} B"),
-        1_000..1_000_000 => format!("{:.1} kB", value / 1e3),
-        1_000_000..1_000_000_000 => format!("{:.1} MB", value / 1e6),
-        _ => format!("{:.2} GB", value / 1e9),
     }
 }
 
@@ -304,14 +292,6 @@ mod tests {
             assert!(text.contains("A -> B: client stall 12.0 ms, downtime 10.0 ms, total 300 ms\n"), "{text}");
             assert!(text.contains("FAIL connections broken: 1") && text.ends_with("The demo FAILED.\n"), "{text}");
         }
-    }
-
-    #[test]
-    fn byte_counts_use_decimal_units() {
-        assert_eq!(format_bytes(999), "999 B");
-        assert_eq!(format_bytes(1_500), "1.5 kB");
-        assert_eq!(format_bytes(2_000_000), "2.0 MB");
-        assert_eq!(format_bytes(1_234_000_000), "1.23 GB");
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! The report section of `migd bench compare`.
 
+use host::units::format_size;
+
 use super::report::{Compare, Run, Unavailable};
 use super::test::{TESTS, Test};
 use crate::bench::chart::{Bar, Chart, Panel, colour, figure, panels, with_range};
 use crate::bench::report::{Section, Table};
 use crate::bench::stack::Stack;
 use crate::bench::statistics::Spread;
-use crate::demo::format_bytes;
 
 impl Compare {
     /// The comparison as a section of a report.
@@ -140,7 +141,7 @@ impl Compare {
         let row = |(stack, bytes): (&String, &u64)| {
             let delivered = self.delivered_bytes.get(stack).copied().unwrap_or_default();
             let cpu = self.home_cpu_s_per_gb.get(stack).copied().unwrap_or_default();
-            vec![stack.clone(), format_bytes(delivered), format_bytes(*bytes), figure(cpu)]
+            vec![stack.clone(), format_size(delivered), format_size(*bytes), figure(cpu)]
         };
         let header = ["Stack", "Delivered", "Traffic on the source's link", "CPU seconds per GB on the source"];
         Table {
