@@ -1,35 +1,25 @@
 //! Sets of byte ranges.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
+
+use rangemap::RangeSet;
 
 /// All bytes that a file can have.
 pub(crate) const WHOLE: Range<u64> = 0..u64::MAX;
 
-/// Ranges that neither overlap nor touch, as their ends by their starts.
+/// Ranges that neither overlap nor touch. An empty or reversed range stands for no bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Ranges(BTreeMap<u64, u64>);
+pub(crate) struct Ranges(RangeSet<u64>);
 
 impl Ranges {
-    pub fn insert(&mut self, Range { mut start, mut end }: Range<u64>) {
-        if start >= end {
-            return;
-        }
-        while let Some((&first, &last)) = self.0.range(..=end).next_back().filter(|(_, last)| **last >= start) {
-            self.0.remove(&first);
-            (start, end) = (start.min(first), end.max(last));
-        }
-        self.0.insert(start, end);
+    pub fn insert(&mut self, range: Range<u64>) {
+        self.0.insert(range);
     }
 
     /// Returns how many bytes it has removed.
-    pub fn remove(&mut self, Range { start, end }: Range<u64>) -> u64 {
-        let mut removed = 0;
-        while let Some((&first, &last)) = self.0.range(..end).next_back().filter(|(_, last)| start < end.min(**last)) {
-            self.0.remove(&first);
-            self.0.extend([(first, start), (end, last)].into_iter().filter(|(from, to)| from < to));
-            removed += last.min(end) - first.max(start);
-        }
+    pub fn remove(&mut self, range: Range<u64>) -> u64 {
+        let removed = self.0.overlapping(&range).map(|it| it.end.min(range.end) - it.start.max(range.start)).sum();
+        self.0.remove(range);
         removed
     }
 
@@ -39,27 +29,26 @@ impl Ranges {
     }
 
     pub fn is_whole(&self) -> bool {
-        self.0.get(&WHOLE.start) == Some(&WHOLE.end)
+        self.0.first() == Some(&WHOLE)
     }
 
     /// The ranges, ascending.
     pub fn iter(&self) -> impl Iterator<Item = Range<u64>> {
-        self.0.iter().map(|(start, end)| *start..*end)
+        self.0.iter().cloned()
     }
 
     /// The blocks that the ranges touch in a file of this size. The last block ends with the file.
     pub fn blocks(&self, block_bytes: u64, size: u64) -> Vec<Range<u64>> {
-        let mut blocks = Ranges::default();
-        for Range { start, end } in self.iter() {
-            blocks.insert(start / block_bytes * block_bytes..end.min(size).next_multiple_of(block_bytes).min(size));
-        }
-        blocks.iter().collect()
+        let widen = |Range { start, end }: Range<u64>| {
+            start / block_bytes * block_bytes..end.min(size).next_multiple_of(block_bytes).min(size)
+        };
+        RangeSet::from_iter(self.iter().map(widen)).into_iter().collect()
     }
 }
 
 impl Extend<Range<u64>> for Ranges {
     fn extend<I: IntoIterator<Item = Range<u64>>>(&mut self, ranges: I) {
-        ranges.into_iter().for_each(|range| self.insert(range));
+        self.0.extend(ranges);
     }
 }
 
@@ -75,5 +64,14 @@ mod tests {
         // The file was truncated within the last block, whose hash therefore changes.
         assert_eq!(ranges.blocks(10, 58), [0..20, 40..58]);
         assert_eq!(ranges.blocks(10, 30), std::slice::from_ref(&(0..20)));
+    }
+
+    #[test]
+    fn a_removal_counts_the_bytes_that_were_there() {
+        let mut ranges = Ranges::default();
+        ranges.extend([0..10, 20..30]);
+        assert_eq!(ranges.remove(Range { start: 8, end: 2 }), 0);
+        assert_eq!(ranges.remove(5..22), 7);
+        assert_eq!(Vec::from_iter(ranges.iter()), [0..5, 22..30]);
     }
 }

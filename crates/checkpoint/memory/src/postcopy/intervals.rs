@@ -1,5 +1,8 @@
-//! Disjoint address ranges with a value each. Unlike in a [`SpanSet`](checkpoint_model::ranges::SpanSet), a change anywhere takes
-//! logarithmic time.
+//! Disjoint address ranges with a value each. Unlike in a [`SpanSet`](checkpoint_model::ranges::SpanSet), a change
+//! anywhere takes logarithmic time.
+//!
+//! The rangemap crate doesn't fit, because it merges adjacent ranges of equal value. The page map needs the borders
+//! between mappings: it asks the kernel whether a range still lies within one mapping.
 
 use std::collections::BTreeMap;
 
