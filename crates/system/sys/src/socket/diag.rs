@@ -4,6 +4,8 @@ use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
+use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NlasIterator};
+
 use crate::fd;
 use crate::socket;
 
@@ -154,12 +156,9 @@ pub fn packet_rings(diag: &OwnedFd, inode: u64) -> io::Result<(Option<RingReques
     }
 }
 
-pub(super) const NLM_F_DUMP: u16 = 0x300;
-
 /// The `struct nlmsghdr` of a request whose total size is `length`.
 pub(super) fn header(length: u32, flags: u16) -> Vec<u8> {
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
-    const NLM_F_REQUEST: u16 = 1;
     let mut request = Vec::with_capacity(length as usize);
     request.extend(length.to_ne_bytes());
     request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
@@ -169,14 +168,8 @@ pub(super) fn header(length: u32, flags: u16) -> Vec<u8> {
 }
 
 /// The attributes of a netlink message: kind, content.
-fn attributes(mut rest: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    std::iter::from_fn(move || {
-        let size = usize::from(u16::from_ne_bytes(*rest.first_chunk()?));
-        let kind = u16::from_ne_bytes(*rest.get(2..)?.first_chunk()?);
-        let body = rest.get(4..size)?;
-        rest = rest.get(size.next_multiple_of(4)..).unwrap_or(&[]);
-        Some((kind, body))
-    })
+fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    NlasIterator::new(bytes).into_iter().flatten().map(|attribute| (attribute.kind(), attribute.value()))
 }
 
 /// Requests all sockets in certain states, or the one with this inode.
@@ -236,23 +229,13 @@ pub(super) enum Response {
 
 /// Decodes the first message, and returns its size in bytes too.
 pub(super) fn message(bytes: &[u8]) -> io::Result<(Response, usize)> {
-    let malformed = || io::Error::from_raw_os_error(libc::EBADMSG);
-    if bytes.len() < 16 {
-        return Err(malformed());
-    }
-    let size = word(bytes, 0) as usize;
-    if size < 16 || size > bytes.len() {
-        return Err(malformed());
-    }
-    let response = match i32::from(u16::from_ne_bytes([bytes[4], bytes[5]])) {
+    let message = NetlinkBuffer::new(bytes).map_err(|_| io::Error::from_raw_os_error(libc::EBADMSG))?;
+    let response = match i32::from(message.message_type()) {
         libc::NLMSG_DONE => Response::Done,
-        libc::NLMSG_ERROR => {
-            let code = if size >= 20 { word(bytes, 16) } else { 0 };
-            Response::Failed(-i32::from_ne_bytes(code.to_ne_bytes()))
-        }
+        libc::NLMSG_ERROR => Response::Failed(-word(message.payload(), 0).cast_signed()),
         _ => Response::Socket,
     };
-    Ok((response, size))
+    Ok((response, message.length() as usize))
 }
 
 pub(super) fn word(bytes: &[u8], at: usize) -> u32 {

@@ -4,7 +4,9 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 
-use super::diag::{self, NLM_F_DUMP, Response, word};
+use netlink_packet_core::NLM_F_DUMP;
+
+use super::diag::{self, Response, word};
 use crate::fd;
 
 /// A set of TCP states, with a bit for each number of include/net/tcp_states.h.

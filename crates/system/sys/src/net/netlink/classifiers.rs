@@ -7,7 +7,7 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
-use super::messages::{Attributes, Request, encode_attribute, terminated, word};
+use super::messages::{Request, encode_attribute, find_attribute, terminated, word};
 use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, Netlink, ignore_absent};
 use crate::net::ebpf::Classifier;
 
@@ -185,14 +185,14 @@ fn ignore_missing_filter(result: io::Result<()>) -> io::Result<()> {
 
 fn parse_kind(body: &[u8]) -> Option<(u16, String)> {
     let priority = u16::try_from(word(body, 16)? >> 16).ok()?;
-    let kind = Attributes(body.get(20..)?).find(|(kind, _)| *kind == TCA_KIND)?.1;
+    let kind = find_attribute(body.get(20..)?, TCA_KIND)?;
     Some((priority, String::from_utf8_lossy(kind.strip_suffix(&[0]).unwrap_or(kind)).into_owned()))
 }
 
 /// Priority and name of a program; `None` for filters of other kinds.
 fn parse(body: &[u8]) -> Option<(u16, String)> {
     let (priority, _) = parse_kind(body).filter(|(_, kind)| kind == "bpf")?;
-    let options = Attributes(body.get(20..)?).find(|(kind, _)| *kind == TCA_OPTIONS)?.1;
-    let name = Attributes(options).find(|(kind, _)| *kind == TCA_BPF_NAME)?.1;
+    let options = find_attribute(body.get(20..)?, TCA_OPTIONS)?;
+    let name = find_attribute(options, TCA_BPF_NAME)?;
     Some((priority, String::from_utf8_lossy(name.strip_suffix(&[0]).unwrap_or(name)).into_owned()))
 }

@@ -1,39 +1,40 @@
 //! Encoding and parsing of netlink messages and attributes.
 //!
 //! Requests for links, addresses, routes, rules and neighbours are built with `netlink_packet_route`. Responses are
-//! parsed here: that crate rejects a whole message if it can't decode one attribute, even one that migd doesn't use.
+//! only split into attributes: that crate rejects a whole message if it can't decode one, even one that migd doesn't use.
 
 use std::io;
 use std::net::IpAddr;
 
 use super::{Counters, Hop, Link, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, Route};
-use netlink_packet_core::Emitable;
+use netlink_packet_core::{Emitable, NLM_F_REQUEST, NetlinkBuffer, NlasIterator};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteScope, RouteType};
 
-const NLM_F_REQUEST: u16 = 0x1;
 /// linux/rtnetlink.h: a next hop of the other address family.
 pub(super) const RTA_VIA: u16 = 18;
 /// Length of `struct nlmsghdr`.
 const HEADER: usize = 16;
 
-pub(super) struct MessageHeader {
-    pub(super) kind: u16,
-    pub(super) flags: u16,
-    pub(super) sequence: u32,
+/// The messages in a datagram, up to the first malformed one.
+pub(super) fn split_messages(mut bytes: &[u8]) -> impl Iterator<Item = NetlinkBuffer<&[u8]>> {
+    std::iter::from_fn(move || {
+        let message = NetlinkBuffer::new(bytes).ok()?;
+        bytes = bytes.get((HEADER + message.payload_length()).next_multiple_of(4)..).unwrap_or_default();
+        Some(message)
+    })
 }
 
-/// Splits off the first message: its header, its body, and the remaining bytes.
-pub(super) fn split_message(bytes: &[u8]) -> Option<(MessageHeader, &[u8], &[u8])> {
-    let length = usize::try_from(word(bytes, 0)?).ok()?;
-    let body = bytes.get(HEADER..length)?;
-    let kind = u16::from_ne_bytes(bytes.get(4..6)?.try_into().ok()?);
-    let flags = u16::from_ne_bytes(bytes.get(6..8)?.try_into().ok()?);
-    let header = MessageHeader { kind, flags, sequence: word(bytes, 8)? };
-    let next = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-    Some((header, body, next))
+/// The kinds and values of attributes; none if one is malformed. A kind includes the flag for nesting.
+pub(super) fn parse_attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    NlasIterator::new(bytes).into_iter().flatten().map(|attribute| (attribute.kind(), attribute.value()))
+}
+
+/// The value of the first attribute of this kind.
+pub(super) fn find_attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
+    NlasIterator::new(bytes).ok()?.find(|attribute| attribute.kind_bare() == kind).map(|attribute| attribute.value())
 }
 
 pub(super) fn word(bytes: &[u8], at: usize) -> Option<u32> {
@@ -44,48 +45,33 @@ pub(super) fn parse_link(body: &[u8]) -> Option<Link> {
     let hardware = u16::from_ne_bytes(body.get(2..4)?.try_into().ok()?);
     let index = word(body, 4)?;
     let up = word(body, 8)? & libc::IFF_UP as u32 != 0;
-    let mut name = None;
-    let mut address = None;
-    let mut counters = Counters::default();
-    let mut mtu = 0;
-    for (kind, value) in Attributes(body.get(16..)?) {
-        if kind == libc::IFLA_IFNAME {
-            let text = value.strip_suffix(&[0]).unwrap_or(value);
-            name = Some(String::from_utf8_lossy(text).into_owned());
-        } else if kind == libc::IFLA_ADDRESS {
-            address = <[u8; 6]>::try_from(value).ok();
-        } else if kind == libc::IFLA_STATS64 {
-            counters = parse_counters(value)?;
-        } else if kind == libc::IFLA_MTU {
-            mtu = word(value, 0)?;
-        }
-    }
-    let ethernet = address.filter(|_| hardware == libc::ARPHRD_ETHER);
-    Some(Link { index, name: name?, ethernet, up, mtu, counters })
+    let attributes = body.get(16..)?;
+    let find = |kind| find_attribute(attributes, kind);
+    let name = text(find(libc::IFLA_IFNAME)?);
+    let ethernet =
+        find(libc::IFLA_ADDRESS).filter(|_| hardware == libc::ARPHRD_ETHER).and_then(|it| it.try_into().ok());
+    let mtu = find(libc::IFLA_MTU).and_then(|value| word(value, 0)).unwrap_or(0);
+    let counters = find(libc::IFLA_STATS64).and_then(parse_counters).unwrap_or_default();
+    Some(Link { index, name, ethernet, up, mtu, counters })
 }
 
 /// Parses a link's index, master device and kind. The kind is empty for a physical device.
 pub(super) fn parse_master_and_kind(body: &[u8]) -> Option<(u32, Option<u32>, String)> {
-    let mut owner = None;
-    let mut found = String::new();
-    for (kind, value) in Attributes(body.get(16..)?) {
-        if kind == libc::IFLA_MASTER {
-            owner = word(value, 0);
-        } else if kind == libc::IFLA_LINKINFO
-            && let Some((_, name)) = Attributes(value).find(|(kind, _)| *kind == libc::IFLA_INFO_KIND)
-        {
-            found = String::from_utf8_lossy(name.strip_suffix(&[0]).unwrap_or(name)).into_owned();
-        }
-    }
-    Some((word(body, 4)?, owner, found))
+    let attributes = body.get(16..)?;
+    let master = find_attribute(attributes, libc::IFLA_MASTER).and_then(|value| word(value, 0));
+    let kind = find_attribute(attributes, libc::IFLA_LINKINFO).and_then(|it| find_attribute(it, libc::IFLA_INFO_KIND));
+    Some((word(body, 4)?, master, kind.map(text).unwrap_or_default()))
 }
 
 /// Parses an address message into interface index and prefix; `None` for link scope.
 pub(super) fn parse_network(body: &[u8]) -> Option<(u32, (IpAddr, u8))> {
-    let (_, value) = Attributes(body.get(8..)?).find(|(kind, _)| *kind == libc::IFA_ADDRESS)?;
-    let address = ip_address(value)?;
+    let address = ip_address(find_attribute(body.get(8..)?, libc::IFA_ADDRESS)?)?;
     let is_local = body[3] == libc::RT_SCOPE_LINK;
     (!is_local).then_some((word(body, 4)?, (address, body[1])))
+}
+
+fn text(value: &[u8]) -> String {
+    String::from_utf8_lossy(value.strip_suffix(&[0]).unwrap_or(value)).into_owned()
 }
 
 /// Parses an attribute that holds an IPv4 or IPv6 address.
@@ -134,20 +120,6 @@ pub(super) fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let mut request = Request(Vec::new());
     request.attribute(kind, value);
     request.0
-}
-
-pub(super) struct Attributes<'a>(pub(super) &'a [u8]);
-
-impl<'a> Iterator for Attributes<'a> {
-    type Item = (u16, &'a [u8]);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let length = usize::from(u16::from_ne_bytes(self.0.get(..2)?.try_into().ok()?));
-        let kind = u16::from_ne_bytes(self.0.get(2..4)?.try_into().ok()?);
-        let value = self.0.get(4..length)?;
-        self.0 = self.0.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((kind, value))
-    }
 }
 
 #[derive(Clone)]
@@ -266,10 +238,10 @@ mod tests {
 
     #[test]
     fn a_truncated_message_is_rejected() {
-        assert!(split_message(&[0; 15]).is_none());
-        assert!(split_message(&[255; 64]).is_none());
+        assert_eq!(split_messages(&[0; 15]).count(), 0);
+        assert_eq!(split_messages(&[255; 64]).count(), 0);
         // A length shorter than the header would make the parser loop forever.
-        assert!(split_message(&[4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).is_none());
-        assert_eq!(Attributes(&[2, 0, 1, 0]).count(), 0);
+        assert_eq!(split_messages(&[4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).count(), 0);
+        assert_eq!(parse_attributes(&[2, 0, 1, 0]).count(), 0);
     }
 }

@@ -22,6 +22,7 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo};
 use nix::sys::socket::{
@@ -32,8 +33,8 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use serde::{Deserialize, Serialize};
 
 use messages::{
-    Attributes, Request, family, link_message, new_link, octets, parse_link, parse_master_and_kind, parse_network,
-    proxy_request, route_request, split_message, word,
+    Request, family, link_message, new_link, octets, parse_attributes, parse_link, parse_master_and_kind,
+    parse_network, proxy_request, route_request, split_messages, word,
 };
 
 pub use classifiers::TcHook;
@@ -47,13 +48,6 @@ pub use routes::Path;
 pub use tables::{Entry, Table};
 pub use vxlan::Vxlan;
 
-const NLM_F_ACK: u16 = 0x4;
-const NLM_F_DUMP: u16 = 0x300;
-const NLM_F_REPLACE: u16 = 0x100;
-const NLM_F_EXCL: u16 = 0x200;
-const NLM_F_CREATE: u16 = 0x400;
-/// Marks a message of a dump during which the table changed, so that entries may be missing.
-const NLM_F_DUMP_INTR: u16 = 0x10;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 
@@ -360,7 +354,7 @@ impl Netlink {
         let mut body = [0; 8];
         body[0] = family(address);
         self.exchange(Request::new(libc::RTM_GETADDR, NLM_F_DUMP, &body), |_, body| {
-            let here = Attributes(body.get(8..).unwrap_or_default()).any(|(kind, value)| {
+            let here = parse_attributes(body.get(8..).unwrap_or_default()).any(|(kind, value)| {
                 (kind == libc::IFA_LOCAL || kind == libc::IFA_ADDRESS) && value == octets(address)
             });
             if here {
@@ -455,15 +449,15 @@ impl Netlink {
                 Err(nix::errno::Errno::EINTR) => continue,
                 other => other?,
             };
-            let mut rest = &buffer[..count];
-            while let Some((header, body, next)) = split_message(rest) {
-                rest = next;
+            for message in split_messages(&buffer[..count]) {
                 // A late response to an earlier request that timed out.
-                if header.sequence != self.sequence {
+                if message.sequence_number() != self.sequence {
                     continue;
                 }
-                is_consistent &= header.flags & NLM_F_DUMP_INTR == 0;
-                match header.kind {
+                // The table changed during the dump, so entries may be missing.
+                is_consistent &= message.flags() & NLM_F_DUMP_INTR == 0;
+                let body = message.payload();
+                match message.message_type() {
                     NLMSG_DONE | NLMSG_ERROR => {
                         let code = word(body, 0).map_or(0, u32::cast_signed);
                         return if code >= 0 { Ok(is_consistent) } else { Err(io::Error::from_raw_os_error(-code)) };

@@ -5,7 +5,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, socket};
 
-use super::messages::{Attributes, parse_link, split_message, word};
+use super::messages::{find_attribute, parse_link, split_messages, word};
 
 /// The multicast groups for links, tc, addresses, routes, rules and netconf, of IPv4 and IPv6 (linux/rtnetlink.h).
 const GROUPS: u32 = 1 | 1 << 3 | 1 << 4 | 1 << 6 | 1 << 7 | 1 << 8 | 1 << 10 | 1 << 18 | 1 << 23 | 1 << 24;
@@ -81,20 +81,14 @@ impl Monitor {
             Err(nix::errno::Errno::ENOBUFS) => return Ok(vec![Notice::Lost]),
             other => other?,
         };
-        let mut notices = Vec::new();
-        let mut rest = &buffer[..count];
-        while let Some((header, body, next)) = split_message(rest) {
-            rest = next;
-            notices.extend(parse(header.kind, body));
-        }
-        Ok(notices)
+        Ok(split_messages(&buffer[..count]).filter_map(|it| parse(it.message_type(), it.payload())).collect())
     }
 }
 
 fn parse(kind: u16, body: &[u8]) -> Option<Notice> {
     let metric = || {
-        let metric = Attributes(body.get(12..)?).find(|(kind, _)| *kind == libc::RTA_PRIORITY);
-        Some(metric.and_then(|(_, value)| word(value, 0)).unwrap_or(0))
+        let metric = find_attribute(body.get(12..)?, libc::RTA_PRIORITY);
+        Some(metric.and_then(|value| word(value, 0)).unwrap_or(0))
     };
     match kind {
         libc::RTM_NEWLINK | libc::RTM_DELLINK => Some(Notice::Device { name: parse_link(body)?.name }),

@@ -5,9 +5,12 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 
+use netlink_packet_core::{NLA_F_NESTED, NLM_F_APPEND};
 use nix::sys::socket::{MsgFlags, SockProtocol, recv, send, setsockopt, sockopt};
 
-use super::messages::{Attributes, Request, encode_attribute, octets, split_message, terminated, word};
+use super::messages::{
+    Request, encode_attribute, find_attribute, octets, parse_attributes, split_messages, terminated, word,
+};
 use super::nftables::{Chain, Hook, Rule, encode_element};
 use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLMSG_ERROR, Netlink, Network, ignore_absent};
 
@@ -16,8 +19,6 @@ const CONNTRACK: u16 = 1 << 8;
 const TABLES: u16 = 10 << 8;
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
-const NLA_F_NESTED: u16 = 0x8000;
-const NLM_F_APPEND: u16 = 0x800;
 /// The buffer space that one acknowledgement takes, with the kernel's overhead.
 const ACK_BYTES: usize = 2048;
 
@@ -185,10 +186,10 @@ impl Netfilter {
         for (kind, table) in [(GET_RULE, RULE_TABLE), (GET_CHAIN, CHAIN_TABLE)] {
             self.0.exchange(Request::new(kind, NLM_F_DUMP, &[0; 4]), |_, body| {
                 let [family, _, _, _, attributes @ ..] = body else { return };
-                if kind == GET_CHAIN && find(attributes, CHAIN_POLICY) != Some(&libc::NF_DROP.to_be_bytes()) {
+                if kind == GET_CHAIN && find_attribute(attributes, CHAIN_POLICY) != Some(&libc::NF_DROP.to_be_bytes()) {
                     return;
                 }
-                let name = String::from_utf8_lossy(find(attributes, table).unwrap_or_default());
+                let name = String::from_utf8_lossy(find_attribute(attributes, table).unwrap_or_default());
                 let name = format!("{} {}", family_name(*family), name.trim_end_matches('\0'));
                 if !tables.contains(&name) {
                     tables.push(name);
@@ -214,11 +215,9 @@ impl Netfilter {
         let mut result = Ok(());
         while unanswered > 0 {
             let count = recv(self.0.fd.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
-            let mut rest = &buffer[..count];
-            while let Some((header, body, next)) = split_message(rest) {
-                rest = next;
-                let code = word(body, 0).map_or(0, u32::cast_signed);
-                if header.kind == NLMSG_ERROR && code != 0 {
+            for message in split_messages(&buffer[..count]) {
+                let code = word(message.payload(), 0).map_or(0, u32::cast_signed);
+                if message.message_type() == NLMSG_ERROR && code != 0 {
                     result = result.and(Err(io::Error::from_raw_os_error(-code)));
                 }
                 unanswered = unanswered.saturating_sub(1);
@@ -261,9 +260,10 @@ impl Netfilter {
 
 fn active_chain(body: &[u8]) -> Option<ActiveChain> {
     let [family, _, _, _, attributes @ ..] = body else { return None };
-    let number = |attributes, kind| Some(i32::from_be_bytes(find(attributes, kind)?.try_into().ok()?));
-    let text = |kind| Some(String::from_utf8_lossy(find(attributes, kind)?).trim_end_matches('\0').to_owned());
-    let hook = number(find(attributes, CHAIN_HOOK)?, HOOK_NUMBER)?;
+    let number = |attributes, kind| Some(i32::from_be_bytes(find_attribute(attributes, kind)?.try_into().ok()?));
+    let text =
+        |kind| Some(String::from_utf8_lossy(find_attribute(attributes, kind)?).trim_end_matches('\0').to_owned());
+    let hook = number(find_attribute(attributes, CHAIN_HOOK)?, HOOK_NUMBER)?;
     let is_incoming = match (i32::from(*family), hook) {
         (libc::NFPROTO_NETDEV, libc::NF_NETDEV_INGRESS) => true,
         (libc::NFPROTO_NETDEV | libc::NFPROTO_ARP | libc::NFPROTO_BRIDGE, _) | (_, libc::NF_INET_FORWARD) => {
@@ -279,10 +279,6 @@ fn active_chain(body: &[u8]) -> Option<ActiveChain> {
         is_nat: text(CHAIN_TYPE)? == "nat",
         precedes_routing: [libc::NF_INET_PRE_ROUTING, libc::NF_INET_LOCAL_OUT].contains(&hook),
     })
-}
-
-fn find(attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    Attributes(attributes).find(|(kind, _)| kind & !NLA_F_NESTED == wanted).map(|(_, value)| value)
 }
 
 fn family_name(family: u8) -> &'static str {
@@ -301,9 +297,9 @@ fn family_name(family: u8) -> &'static str {
 fn connection_of(body: &[u8], direction: u16, addresses: &[IpAddr], translated: bool) -> Option<(u8, Vec<u8>)> {
     let family = *body.first()?;
     let body = body.get(4..)?;
-    let status = u32::from_be_bytes(find(body, CTA_STATUS)?.try_into().ok()?);
-    let tuple = find(body, CTA_TUPLE_ORIG)?;
-    let is_theirs = Attributes(find(find(body, direction)?, CTA_TUPLE_IP)?)
+    let status = u32::from_be_bytes(find_attribute(body, CTA_STATUS)?.try_into().ok()?);
+    let tuple = find_attribute(body, CTA_TUPLE_ORIG)?;
+    let is_theirs = parse_attributes(find_attribute(find_attribute(body, direction)?, CTA_TUPLE_IP)?)
         .any(|(_, value)| addresses.iter().any(|address| octets(*address) == value));
     (is_theirs && (status & TRANSLATED != 0) == translated).then(|| (family, tuple.to_vec()))
 }

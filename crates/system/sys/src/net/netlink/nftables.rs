@@ -3,10 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
+use netlink_packet_core::NLA_F_NESTED;
+
 use super::Network;
 use super::messages::{encode_attribute, family, octets, terminated};
 
-const NLA_F_NESTED: u16 = 0x8000;
 const TABLE: u16 = 1;
 const CHAIN_NAME: u16 = 3;
 const CHAIN_HOOK: u16 = 4;

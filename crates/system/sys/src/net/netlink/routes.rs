@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteMetricLock};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
-use super::messages::{Attributes, Request, family, ip_address, octets, set_hop, word};
+use super::messages::{Request, family, find_attribute, ip_address, octets, set_hop, word};
 use super::{
     Hop, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, Netlink, Network, Route, ignore_absent,
 };
@@ -181,7 +181,7 @@ impl Netlink {
 }
 
 fn attribute(body: &[u8], wanted: u16) -> Option<&[u8]> {
-    Attributes(body.get(HEADER_LEN..)?).find(|(kind, _)| *kind == wanted).map(|(_, value)| value)
+    find_attribute(body.get(HEADER_LEN..)?, wanted)
 }
 
 fn route_message(table: u32, route: Route, hop: Option<Hop>) -> RouteMessage {

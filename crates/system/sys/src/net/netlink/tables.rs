@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::messages::{Attributes, Request, word};
+use super::messages::{Request, find_attribute, parse_attributes, word};
 use super::{IFA_F_NODAD, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Netlink, ignore_absent};
 
 // linux/if_addr.h
@@ -194,13 +194,13 @@ impl Netlink {
 }
 
 fn attribute(attributes: &[u8], wanted: u16) -> Option<Vec<u8>> {
-    Attributes(attributes).find(|(kind, _)| *kind == wanted).map(|(_, value)| value.to_vec())
+    find_attribute(attributes, wanted).map(<[u8]>::to_vec)
 }
 
 /// Builds a message from `head` and only the `wanted` attributes.
 fn with(head: &[u8], attributes: &[u8], wanted: &[u16]) -> Request {
     let mut message = Request(head.to_vec());
-    for (kind, value) in Attributes(attributes).filter(|(kind, _)| wanted.contains(kind)) {
+    for (kind, value) in parse_attributes(attributes).filter(|(kind, _)| wanted.contains(kind)) {
         message.attribute(kind, value);
     }
     message
@@ -210,7 +210,7 @@ fn address(body: &[u8]) -> Option<Entry> {
     let (head, attributes) = body.split_at_checked(8)?;
     let mut head = head.to_vec();
     let is_v6 = i32::from(head[0]) == libc::AF_INET6;
-    let chosen = Attributes(attributes).find(|(kind, _)| *kind == IFA_FLAGS);
+    let chosen = parse_attributes(attributes).find(|(kind, _)| *kind == IFA_FLAGS);
     let chosen = chosen.and_then(|(_, value)| word(value, 0)).unwrap_or_default() & IFA_F_CHOSEN;
     head[2] = if is_v6 { IFA_F_NODAD } else { 0 };
     let kept = [libc::IFA_ADDRESS, libc::IFA_LOCAL, libc::IFA_LABEL, libc::IFA_BROADCAST, IFA_RT_PRIORITY];
@@ -219,7 +219,7 @@ fn address(body: &[u8]) -> Option<Entry> {
         message.attribute(IFA_FLAGS, &(chosen | u32::from(head[2])).to_ne_bytes());
     }
     // `struct ifa_cacheinfo`: keep the preferred and valid lifetimes, and zero the two timestamps.
-    if let Some((kind, times)) = Attributes(attributes).find(|(kind, _)| *kind == libc::IFA_CACHEINFO)
+    if let Some((kind, times)) = parse_attributes(attributes).find(|(kind, _)| *kind == libc::IFA_CACHEINFO)
         && (word(times, 0)?, word(times, 4)?) != (FOREVER, FOREVER)
     {
         message.attribute(kind, &[times.get(..8)?, &[0; 8]].concat());
@@ -235,10 +235,12 @@ fn route(body: &[u8]) -> Option<Entry> {
     }
     let mut head = head.to_vec();
     head[8..12].copy_from_slice(&(flags & RTNH_F_ONLINK).to_ne_bytes());
-    let has = |wanted: u16| Attributes(attributes).any(|(kind, _)| kind == wanted);
+    let has = |wanted: u16| parse_attributes(attributes).any(|(kind, _)| kind == wanted);
     let is_over_neighbour = has(libc::RTA_GATEWAY) || has(super::messages::RTA_VIA) || has(libc::RTA_MULTIPATH);
     let mut message = Request(head);
-    for (kind, value) in Attributes(attributes).filter(|(kind, _)| ![libc::RTA_CACHEINFO, RTA_NH_ID].contains(kind)) {
+    for (kind, value) in
+        parse_attributes(attributes).filter(|(kind, _)| ![libc::RTA_CACHEINFO, RTA_NH_ID].contains(kind))
+    {
         message.attribute(kind, value);
     }
     let table = if is_over_neighbour { Table::Routes } else { Table::Links };

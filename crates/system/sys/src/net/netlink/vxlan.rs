@@ -5,7 +5,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use super::messages::{Attributes, RTA_VIA, Request, family, ip_address, neighbour, new_link, octets, word};
+use super::messages::{RTA_VIA, Request, family, ip_address, neighbour, new_link, octets, parse_attributes, word};
 use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REPLACE, Netlink, ignore_absent};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkInfo};
@@ -118,7 +118,7 @@ impl Netlink {
         request.attribute(libc::RTA_DST, &octets(address));
         let mut on_link = true;
         self.exchange(request, |kind, body| {
-            let mut attributes = Attributes(body.get(12..).unwrap_or_default());
+            let mut attributes = parse_attributes(body.get(12..).unwrap_or_default());
             on_link &=
                 kind != libc::RTM_NEWROUTE || !attributes.any(|(kind, _)| kind == libc::RTA_GATEWAY || kind == RTA_VIA);
         })?;
@@ -131,7 +131,7 @@ fn parse(body: &[u8], device: u32) -> Option<(IpAddr, [u8; 6])> {
     if word(body, 4)? != device || state & NUD_PERMANENT == 0 || *body.get(10)? & NTF_PROXY != 0 {
         return None;
     }
-    let attribute = |wanted| Attributes(body.get(12..).unwrap_or_default()).find(|(kind, _)| *kind == wanted);
+    let attribute = |wanted| parse_attributes(body.get(12..).unwrap_or_default()).find(|(kind, _)| *kind == wanted);
     let (_, address) = attribute(NDA_DST)?;
     Some((ip_address(address)?, attribute(NDA_LLADDR)?.1.try_into().ok()?))
 }
