@@ -15,5 +15,4 @@ pub mod gossip;
 pub mod load;
 pub mod placement;
 pub mod policy;
-mod random;
 pub mod simulation;

@@ -26,8 +26,9 @@ pub mod wire;
 use std::time::Duration;
 
 use self::partners::Partners;
+use fastrand::Rng;
+
 use crate::load::{NodeLoad, PERIOD};
-use crate::random::Random;
 
 /// The age at which an entry is forgotten.
 pub const EXPIRY: Duration = Duration::from_secs(60);
@@ -85,7 +86,7 @@ pub struct Gossip<R = NodeLoad> {
     is_member: Vec<bool>,
     members: usize,
     partners: Partners,
-    random: Random,
+    random: Rng,
 }
 
 impl<R: Clone> Gossip<R> {
@@ -98,7 +99,7 @@ impl<R: Clone> Gossip<R> {
             is_member: Vec::new(),
             members: 0,
             partners: Partners::default(),
-            random: Random::new(seed),
+            random: Rng::with_seed(seed),
         };
         gossip.add_node(own);
         gossip
@@ -199,7 +200,7 @@ impl<R: Clone> Gossip<R> {
     /// The entries of the greatest value, which `value` computes from the node and the age in milliseconds. Entries
     /// without value are left out.
     fn window(&mut self, now: Duration, value: impl Fn(NodeId, u64) -> u64) -> Vec<Entry<R>> {
-        let (now_ms, salt) = (millis(now), self.random.next());
+        let (now_ms, salt) = (millis(now), self.random.u64(..));
         let (mut ranks, mut count) = (vec![Rank(0); self.expires_ms.len()], 0);
         // Without a branch, which would be mispredicted for every other entry.
         for (node, expires_ms) in (0..).map(NodeId).zip(&self.expires_ms) {

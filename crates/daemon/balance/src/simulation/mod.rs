@@ -11,6 +11,7 @@
 //! | `machine` | one node's CPUs and memory, and its measurement |
 //! | `world` | the events, and the checks of the balancer's promises |
 
+mod distributions;
 mod machine;
 #[cfg(test)]
 mod tests;

@@ -2,9 +2,11 @@
 
 use std::ops::Range;
 
+use fastrand::Rng;
+
 use super::Scenario;
+use super::distributions::Distributions;
 use crate::placement::{Constraints, Labels};
-use crate::random::Random;
 
 /// Gossip runs this long before the first job arrives.
 pub const WARM_UP: f64 = 20.0;
@@ -59,11 +61,11 @@ impl Workload {
     /// Nodes have 2, 4 or 8 CPUs. Half of the jobs are submitted on a fifth of them. While jobs arrive, 2% of the nodes
     /// join, 1% are drained and 1% die.
     pub fn draw(scenario: &Scenario) -> Workload {
-        let mut random = Random::new(scenario.seed);
+        let mut random = Rng::with_seed(scenario.seed);
         let label = Labels::from(vec!["fast".parse().expect("a valid label")]);
         let changes = scenario.nodes.div_ceil(100);
         let node = |index: usize| {
-            let cpus = [2, 4, 4, 8][random.below(4)];
+            let cpus = [2, 4, 4, 8][random.usize(..4)];
             let labels = if index.is_multiple_of(4) { label.clone() } else { Labels::EMPTY };
             NodeSpec { cpus, memory_bytes: u64::from(cpus) * MEMORY_BYTES_PER_CPU, labels, ..NodeSpec::default() }
         };
@@ -73,7 +75,7 @@ impl Workload {
             let memory_bytes = random.heavy_tailed(MEMORY_BYTES) as u64;
             let require = if random.chance(0.05) { label.clone() } else { Labels::EMPTY };
             JobSpec {
-                node: random.below(among),
+                node: random.usize(..among),
                 threads: if random.chance(0.1) { 2 } else { 1 },
                 run_time: random.heavy_tailed(RUN_TIME),
                 memory_bytes,

@@ -4,6 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
 
+use fastrand::Rng;
+
+use super::distributions::Distributions;
 use super::machine::{Machine, Process};
 use super::workload::{End, JobSpec, WARM_UP, Workload};
 use super::{Report, Strategy};
@@ -16,7 +19,6 @@ use crate::gossip::{EXPIRY, Gossip, NodeId};
 use crate::load::{Cpus, NodeLoad};
 use crate::placement::{self, Candidate, Demand};
 use crate::policy::Motive;
-use crate::random::Random;
 
 const LINK_BYTES_PER_SECOND: u64 = 1_100_000_000;
 /// The time after which the other nodes notice a node's death, and after which an operator removes it.
@@ -76,7 +78,7 @@ pub struct Migration {
 
 pub struct World {
     strategy: Strategy,
-    random: Random,
+    random: Rng,
     now: f64,
     /// By time in microseconds.
     events: BinaryHeap<Reverse<(u64, Event)>>,
@@ -121,12 +123,12 @@ fn index(name: &str) -> usize {
 
 impl World {
     pub fn new(Workload { nodes, jobs }: Workload, strategy: Strategy, seed: u64) -> World {
-        let mut random = Random::new(!seed);
+        let mut random = Rng::with_seed(!seed);
         let node = |(index, spec): (usize, _)| {
             let (name, machine) = (index.to_string(), Machine::new(spec));
             let mut balancer = Balancer::new(&name);
             balancer.set_loan(machine.spec.owner.as_ref().map(|_| Loan { idle_seconds: 30, ..Loan::default() }));
-            Node { name, state: State::Absent, machine, gossip: Gossip::new(id(index), random.next()), balancer }
+            Node { name, state: State::Absent, machine, gossip: Gossip::new(id(index), random.u64(..)), balancer }
         };
         let nodes: Vec<_> = nodes.into_iter().enumerate().map(node).collect();
         let mut world = World {
@@ -249,7 +251,7 @@ impl World {
         let in_use = self.nodes.iter().filter(|node| !node.machine.processes.is_empty()).count();
         self.nodes_in_use.add(in_use as f64);
         for _ in 0..SAMPLED_TABLES {
-            let node = self.random.below(self.nodes.len());
+            let node = self.random.usize(..self.nodes.len());
             for entry in self.nodes[node].gossip.known(self.clock()) {
                 if entry.node != id(node) && self.is_running(node) && self.is_running(entry.node.index()) {
                     self.ages.add(entry.age.as_secs_f64());
@@ -330,7 +332,7 @@ impl World {
     fn best_node(&mut self, job: usize, from: usize, demand: Demand) -> usize {
         let mut asked = Vec::new();
         for turn in 0..SEARCH_SIZE {
-            let first = self.random.below(self.nodes.len());
+            let first = self.random.usize(..self.nodes.len());
             let is_nominated = turn < SEARCH_SIZE / 2 && self.has_gossip();
             let view = View { world: self, node: from };
             let known = view.peers(first).take(if is_nominated { NOMINATION_SIZE } else { 0 });

@@ -193,12 +193,8 @@ mod tests {
 
     #[test]
     fn compression_resumes_after_incompressible_memory() {
-        let mut state = 1_u64;
-        let noise = std::iter::repeat_with(|| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            state.to_be_bytes()[0]
-        });
-        let noise: Vec<u8> = noise.take(4096).collect();
+        let mut noise = [0; 4096];
+        fastrand::Rng::with_seed(1).fill(&mut noise);
         let [noise, plain] =
             [&noise[..], &[7; 4096]].map(|data| batch_of(&[MemoryChunk { process: 2, address: 0, data }]));
         let mut compressor = Compressor::default();

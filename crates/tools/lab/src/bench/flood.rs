@@ -305,7 +305,7 @@ impl<'a> Bench<'a> {
         let mut storm = Storm { shared: Arc::clone(&shared), threads: Vec::new() };
         for number in 0..self.args.senders {
             let mut forger = Forger::new(flood, (client, victim.port()), (to, server.port()), self.ethernet);
-            forger.random ^= (number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            forger.random.seed(number as u64);
             let socket = self.attacker.run(PacketSocket::open)?;
             let (shared, uplink) = (Arc::clone(&shared), self.uplink);
             storm.threads.push(std::thread::spawn(move || {
@@ -386,7 +386,7 @@ struct Forger {
     flood: Flood,
     victim: (Ipv4Addr, u16),
     frame: Vec<u8>,
-    random: u64,
+    random: fastrand::Rng,
 }
 
 const ETHERNET: usize = 14;
@@ -415,15 +415,11 @@ impl Forger {
             Flood::Data => 0x18,
         };
         frame[TCP + 14..TCP + 16].copy_from_slice(&0xffff_u16.to_be_bytes());
-        Forger { flood, victim, frame, random: 1 }
+        Forger { flood, victim, frame, random: fastrand::Rng::with_seed(0) }
     }
 
     fn next(&mut self) -> &[u8] {
-        // xorshift64 (Marsaglia 2003)
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        let bytes = self.random.to_be_bytes();
+        let bytes = self.random.u64(..).to_be_bytes();
         let frame = &mut self.frame;
         if matches!(self.flood, Flood::Rst | Flood::Data) {
             frame[ETHERNET + 12..ETHERNET + 16].copy_from_slice(&self.victim.0.octets());

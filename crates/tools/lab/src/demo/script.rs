@@ -244,16 +244,9 @@ fn undisturbed(operations: &[super::clients::Operation], moves: &[Moved]) -> Dur
     begins.zip(ends).map(|(from, to)| longest(operations, from, to)).max().unwrap_or_default()
 }
 
-/// Deterministic incompressible bytes (xorshift64*).
+/// Deterministic incompressible bytes.
 fn random_bytes(count: usize, seed: u64) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut bytes = Vec::with_capacity(count + 8);
-    while bytes.len() < count {
-        state ^= state >> 12;
-        state ^= state << 25;
-        state ^= state >> 27;
-        bytes.extend_from_slice(&state.wrapping_mul(0x2545_f491_4f6c_dd1d).to_le_bytes());
-    }
-    bytes.truncate(count);
+    let mut bytes = vec![0; count];
+    fastrand::Rng::with_seed(seed).fill(&mut bytes);
     bytes
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use fastrand::Rng;
+
 use serde::Serialize;
 
 /// The impairments of one direction of a link. The default has none. Probabilities range from 0 to 1.
@@ -78,7 +80,7 @@ pub(super) struct Fate {
 #[derive(Clone, Debug)]
 pub(super) struct Channel {
     faults: Faults,
-    random: Random,
+    random: Rng,
     bad: bool,
     /// When the bottleneck's queue will be empty.
     free_at: Duration,
@@ -88,7 +90,7 @@ pub(super) struct Channel {
 
 impl Channel {
     pub(super) fn new(faults: Faults, seed: u64) -> Channel {
-        Channel { faults, random: Random::new(seed), bad: false, free_at: Duration::ZERO, latest: Duration::ZERO }
+        Channel { faults, random: Rng::with_seed(seed), bad: false, free_at: Duration::ZERO, latest: Duration::ZERO }
     }
 
     /// Changes the faults from the next packet on.
@@ -116,18 +118,18 @@ impl Channel {
         if self.is_lost(loss, bursts) {
             return fate;
         }
-        let mut arrives = (leaves + delay + jitter.mul_f64(self.random.share())).max(self.latest);
-        if self.random.happens(reorder) {
+        let mut arrives = (leaves + delay + jitter.mul_f64(self.random.f64())).max(self.latest);
+        if happens(&mut self.random, reorder) {
             arrives += reorder_by;
         } else {
             self.latest = arrives;
         }
         fate.arrivals[0] = Some(arrives);
-        if self.random.happens(duplicate) {
+        if happens(&mut self.random, duplicate) {
             fate.arrivals[1] = Some(arrives);
         }
-        if self.random.happens(corrupt) {
-            fate.flipped = Some(self.random.below(length * 8));
+        if happens(&mut self.random, corrupt) {
+            fate.flipped = Some(self.random.usize(..(length * 8).max(1)));
         }
         fate
     }
@@ -135,51 +137,23 @@ impl Channel {
     fn is_lost(&mut self, loss: f64, bursts: Option<Bursts>) -> bool {
         let Some(Bursts { begin, end }) = bursts else {
             self.bad = false;
-            return self.random.happens(loss);
+            return happens(&mut self.random, loss);
         };
         if !self.bad {
-            self.bad = self.random.happens(begin);
+            self.bad = happens(&mut self.random, begin);
         }
         let lost = self.bad;
-        if self.bad && self.random.happens(end) {
+        if self.bad && happens(&mut self.random, end) {
             self.bad = false;
         }
-        lost || self.random.happens(loss)
+        lost || happens(&mut self.random, loss)
     }
 }
 
-/// SplitMix64 (Steele, Lea, Flood 2014), which gives the same sequence for a seed on every platform.
-#[derive(Clone, Debug)]
-struct Random(u64);
-
-impl Random {
-    const fn new(seed: u64) -> Random {
-        Random(seed)
-    }
-
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut word = self.0;
-        word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        word ^ (word >> 31)
-    }
-
-    /// A uniform random number in `[0, 1)`.
-    fn share(&mut self) -> f64 {
-        // 53 bits are what an f64 holds exactly.
-        (self.next() >> 11) as f64 / (1u64 << 53) as f64
-    }
-
-    /// Returns true with probability `chance`. A probability of 0 draws no number, so a disabled fault does not affect
-    /// the others.
-    fn happens(&mut self, chance: f64) -> bool {
-        chance > 0.0 && self.share() < chance
-    }
-
-    fn below(&mut self, limit: usize) -> usize {
-        usize::try_from(self.next() % limit.max(1) as u64).unwrap_or(0)
-    }
+/// Returns true with probability `chance`. A probability of 0 draws no number, so a disabled fault does not affect the
+/// others.
+fn happens(random: &mut Rng, chance: f64) -> bool {
+    chance > 0.0 && random.f64() < chance
 }
 
 #[cfg(test)]
