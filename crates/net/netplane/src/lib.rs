@@ -76,7 +76,7 @@ pub use bridge::lost_options::LostOption;
 pub use bridge::pair_pool::SocketPairPool;
 pub use bridge::takeover::{NEW_VERSION_VARIABLE, TakeoverStatus, TakeoverStep};
 pub use bridge::{BridgeImage, DescriptorKeys, RefusedAsyncIo, SocketKey};
-pub use capture::pcapng::{ENHANCED_PACKET, header as packet_block_header};
+pub use capture::pcapng::captured_packets;
 pub use capture::{CaptureImage, CaptureSite, PacketStream};
 pub use config::NetConfig;
 pub use engine::{Arrival, Engine};

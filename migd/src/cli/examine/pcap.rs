@@ -11,7 +11,7 @@ use crate::cli::Target;
 use crate::cli::shared::output::inform;
 use crate::cli::shared::streams::{open_with_retry, random_id};
 use api::{CaptureEvent, ClientError, request};
-use netplane::{ENHANCED_PACKET, packet_block_header};
+use netplane::captured_packets;
 
 /// Arguments of `migd pcap`.
 #[derive(Debug, clap::Args)]
@@ -88,15 +88,12 @@ impl Output {
 
     /// Writes whole pcapng blocks. Returns `true` when the capture is complete.
     fn write(&mut self, blocks: &[u8]) -> io::Result<bool> {
-        let mut end = 0;
-        while let Some((kind, length)) = packet_block_header(&blocks[end..]) {
-            let block = blocks.get(end..end + length).ok_or(io::ErrorKind::InvalidData)?;
-            end += length;
-            if kind == ENHANCED_PACKET {
-                self.packets += 1;
-                self.dropped += dropped(block);
-            }
+        let mut end = blocks.len();
+        for (packet_end, dropped) in captured_packets(blocks) {
+            self.packets += 1;
+            self.dropped += dropped;
             if self.limit == Some(self.packets) {
+                end = packet_end;
                 break;
             }
         }
@@ -107,25 +104,4 @@ impl Output {
             Ok(()) => Ok(self.limit == Some(self.packets)),
         }
     }
-}
-
-/// The value of a packet block's `epb_dropcount` option.
-fn dropped(block: &[u8]) -> u64 {
-    const OPTION: u16 = 4;
-    let word = |at: usize| block.get(at..at + 4).and_then(|bytes| bytes.try_into().ok()).map(u32::from_ne_bytes);
-    let Some(kept) = word(20).and_then(|kept| usize::try_from(kept).ok()) else { return 0 };
-    let mut at = 28 + kept.next_multiple_of(4);
-    while let Some(header) = word(at).map(u32::to_ne_bytes) {
-        let code = u16::from_ne_bytes([header[0], header[1]]);
-        let length = usize::from(u16::from_ne_bytes([header[2], header[3]]));
-        if code == 0 {
-            break;
-        }
-        if code == OPTION {
-            let value = block.get(at + 4..at + 12).and_then(|bytes| bytes.try_into().ok());
-            return value.map_or(0, u64::from_ne_bytes);
-        }
-        at += 4 + length.next_multiple_of(4);
-    }
-    0
 }

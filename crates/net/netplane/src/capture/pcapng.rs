@@ -2,6 +2,8 @@
 //!
 //! A capture has one section for each node that the job ran on. Every section has one interface, the job's TUN device,
 //! so the interface ID is always 0 and a packet block is valid in any section.
+//!
+//! The net thread encodes a packet straight from the slices that it has. The pcap-file crate needs it in one piece.
 
 use std::time::Duration;
 
@@ -9,15 +11,7 @@ use std::time::Duration;
 const SECTION_HEADER: u32 = 0x0a0d_0d0a;
 const BYTE_ORDER: u32 = 0x1a2b_3c4d;
 const INTERFACE: u32 = 1;
-/// The direction of a packet, from the job's point of view.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Direction {
-    In,
-    Out,
-}
-
-/// Block type of the Enhanced Packet Block (section 4.3).
-pub const ENHANCED_PACKET: u32 = 6;
+pub(crate) const ENHANCED_PACKET: u32 = 6;
 const OPTION_END: u16 = 0;
 const SECTION_APPLICATION: u16 = 4;
 const INTERFACE_NAME: u16 = 2;
@@ -29,6 +23,13 @@ const PACKET_DROPPED: u16 = 4;
 const LINK_TYPE_RAW: u16 = 101;
 /// `if_tsresol` value for nanosecond timestamps.
 const NANOSECONDS: u8 = 9;
+
+/// The direction of a packet, from the job's point of view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Direction {
+    In,
+    Out,
+}
 
 /// Appends the section header and interface description for the device `name` on `node`.
 pub(crate) fn section(out: &mut Vec<u8>, node: &str, name: &str, snap_length: u32) {
@@ -90,8 +91,7 @@ pub(crate) fn packet(
 }
 
 /// The type and length of the first block in `blocks`, which may be incomplete.
-#[must_use]
-pub fn header(blocks: &[u8]) -> Option<(u32, usize)> {
+fn header(blocks: &[u8]) -> Option<(u32, usize)> {
     let (kind, rest) = blocks.split_first_chunk()?;
     let length = u32::from_ne_bytes(*rest.first_chunk()?);
     // A block has at least its type and two length fields. A shorter length could make iteration loop forever.
@@ -106,6 +106,30 @@ pub(crate) fn whole(mut blocks: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
         blocks = rest;
         Some((kind, block))
     })
+}
+
+/// The offset at which each packet in `blocks` ends, and the number of packets that were lost before it.
+pub fn captured_packets(blocks: &[u8]) -> impl Iterator<Item = (usize, u64)> {
+    let mut end = 0;
+    whole(blocks).filter_map(move |(kind, block)| {
+        end += block.len();
+        (kind == ENHANCED_PACKET).then(|| (end, dropped_before(block).unwrap_or(0)))
+    })
+}
+
+/// The `epb_dropcount` option of a packet block.
+fn dropped_before(block: &[u8]) -> Option<u64> {
+    let kept = usize::try_from(u32::from_ne_bytes(*block.get(20..)?.first_chunk()?)).ok()?;
+    let mut options = block.get(28 + kept.next_multiple_of(4)..)?;
+    loop {
+        let (code, rest) = options.split_first_chunk()?;
+        let (length, rest) = rest.split_first_chunk()?;
+        match u16::from_ne_bytes(*code) {
+            OPTION_END => return None,
+            PACKET_DROPPED => return Some(u64::from_ne_bytes(*rest.first_chunk()?)),
+            _ => options = rest.get(usize::from(u16::from_ne_bytes(*length)).next_multiple_of(4)..)?,
+        }
+    }
 }
 
 /// Appends a block: type, length, body, and the length again.
@@ -157,9 +181,7 @@ pub(crate) mod tests {
             ENHANCED_PACKET => {
                 let kept = word(20) as usize;
                 let bytes = String::from_utf8_lossy(&block[28..28 + kept]).into_owned();
-                // After the flags, an option of eight bytes.
-                let count = &block[28 + kept.next_multiple_of(4) + 8..length - 4];
-                let dropped = count.get(4..12).map(|count| u64::from_ne_bytes(count.try_into().unwrap()));
+                let dropped = dropped_before(block);
                 Some(dropped.map_or(bytes.clone(), |dropped| format!("{bytes}, {dropped} dropped before")))
             }
             _ => None,
