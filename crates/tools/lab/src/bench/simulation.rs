@@ -15,6 +15,7 @@ use serde::Serialize;
 
 use super::chart::{self, Bar, Chart, Panel, figure};
 use super::report::{self, Section, Table};
+use super::stack::Stack;
 
 /// Arguments of `migd bench simulation`.
 #[derive(Debug, clap::Args)]
@@ -121,7 +122,8 @@ impl Simulation {
         let panel = |title: &str, value: fn(&Report) -> f64| {
             let bar = |report: &Report| {
                 let is_policy = report.strategy.parse::<PolicyName>().is_ok();
-                let (colour, value) = (if is_policy { "#0072b2" } else { "#7a8490" }, value(report));
+                let (colour, value) =
+                    (chart::colour(if is_policy { Stack::Migd } else { Stack::Kernel }), value(report));
                 Bar { label: report.strategy.into(), colour, value, min: value, max: value }
             };
             let bars = self.strategies.iter().map(bar).collect();

@@ -1,13 +1,16 @@
 //! Small panels of horizontal bars: one panel per test, one bar per stack.
 
-use super::svg::{Anchor, Svg};
-use super::{GRID, INK, MUTED, figure};
+use plotters::prelude::{ChartBuilder, ErrorBar, Rectangle};
+use plotters::style::text_anchor::HPos;
+use plotters::style::{Color, RGBColor};
+
+use super::{Canvas, Drawn, INK, MUTED, bold, figure, font, render};
 
 /// A bar, with the minimum and maximum over all rounds.
 #[derive(Debug, Clone)]
 pub(in crate::bench) struct Bar {
     pub(in crate::bench) label: String,
-    pub(in crate::bench) colour: &'static str,
+    pub(in crate::bench) colour: RGBColor,
     pub(in crate::bench) value: f64,
     pub(in crate::bench) min: f64,
     pub(in crate::bench) max: f64,
@@ -24,53 +27,45 @@ pub(in crate::bench) struct Panel {
     pub(in crate::bench) note: String,
 }
 
-const WIDTH: f64 = 470.0;
-const LABELS: f64 = 96.0;
-const VALUES: f64 = 62.0;
-const HEAD: f64 = 46.0;
-const ROW: f64 = 24.0;
-const FOOT: f64 = 28.0;
-const MARGIN: f64 = 18.0;
+// In pixels.
+const WIDTH: u32 = 490;
+const TITLE: u32 = 44;
+const HEAD: u32 = 44;
+const ROW: u32 = 24;
+const FOOT: u32 = 46;
 const COLUMNS: usize = 2;
 
 /// Draws panels in two columns under a title.
 pub(in crate::bench) fn panels(title: &str, panels: &[Panel]) -> String {
-    let rows = panels.iter().map(|panel| panel.bars.len()).max().unwrap_or(0);
-    let height = HEAD + ROW * rows as f64 + FOOT;
-    let lines = panels.len().div_ceil(COLUMNS);
-    let columns = panels.len().clamp(1, COLUMNS);
-    let top = 44.0;
-    let mut svg =
-        Svg::new(columns as f64 * WIDTH + (columns + 1) as f64 * MARGIN, top + lines as f64 * (height + MARGIN));
-    svg.bold((MARGIN, 28.0), Anchor::Start, 17.0, INK, title);
-    for (index, panel) in panels.iter().enumerate() {
-        let x = MARGIN + (index % COLUMNS) as f64 * (WIDTH + MARGIN);
-        let y = top + (index / COLUMNS) as f64 * (height + MARGIN);
-        draw(&mut svg, panel, x, y);
-    }
-    svg.finish()
+    let rows = panels.iter().map(|panel| panel.bars.len()).max().unwrap_or(0) as u32;
+    let (lines, columns) = (panels.len().div_ceil(COLUMNS).max(1), panels.len().clamp(1, COLUMNS));
+    render((columns as u32 * WIDTH, TITLE + lines as u32 * (HEAD + rows * ROW + FOOT)), |canvas| {
+        canvas.draw_text(title, &bold(21, INK, HPos::Left), (18, 22))?;
+        let areas = canvas.margin(TITLE, 0, 0, 0).split_evenly((lines, columns));
+        panels.iter().zip(&areas).try_for_each(|(panel, area)| draw(canvas, area, panel, rows))
+    })
 }
 
-fn draw(svg: &mut Svg, panel: &Panel, x: f64, y: f64) {
-    svg.bold((x, y + 14.0), Anchor::Start, 13.0, INK, &panel.title);
-    svg.text((x, y + 31.0), Anchor::Start, 11.0, MUTED, &panel.subtitle);
-    let (left, right) = (x + LABELS, x + WIDTH - VALUES);
+fn draw(canvas: &Canvas<'_>, area: &Canvas<'_>, panel: &Panel, rows: u32) -> Drawn {
+    area.draw_text(&panel.title, &bold(16, INK, HPos::Left), (18, 10))?;
+    area.draw_text(&panel.subtitle, &font(14, MUTED, HPos::Left), (18, 27))?;
+    let bottom = HEAD + ROW * panel.bars.len() as u32;
+    area.draw_text(&panel.note, &font(13, MUTED, HPos::Left), (18, bottom as i32 + 12))?;
+
     let most = panel.bars.iter().map(|bar| bar.max).fold(f64::MIN_POSITIVE, f64::max);
-    let at = |value: f64| left + (right - left) * (value / most).clamp(0.0, 1.0);
-    let top = y + HEAD;
-    svg.line((left, top - 4.0), (left, top + ROW * panel.bars.len() as f64), GRID, 1.0);
-    for (index, bar) in panel.bars.iter().enumerate() {
-        let middle = top + ROW * index as f64 + ROW / 2.0 - 2.0;
-        svg.text((left - 8.0, middle + 4.0), Anchor::End, 12.0, INK, &bar.label);
-        svg.rect(left, middle - 7.0, (at(bar.value) - left).max(1.0), 14.0, bar.colour);
+    let plot = area.margin(HEAD, FOOT, 114, 64);
+    // The first row is at the top.
+    let chart = ChartBuilder::on(&plot).build_cartesian_2d(0.0..most, -f64::from(rows)..0.0)?;
+    for (row, bar) in (0_u32..).zip(&panel.bars) {
+        let middle = -0.5 - f64::from(row);
+        let corners = [(0.0, middle - 0.3), (bar.value, middle + 0.3)];
+        chart.plotting_area().draw(&Rectangle::new(corners, bar.colour.filled()))?;
         if bar.max > bar.min {
-            svg.line((at(bar.min), middle), (at(bar.max), middle), INK, 1.2);
-            for end in [bar.min, bar.max] {
-                svg.line((at(end), middle - 3.5), (at(end), middle + 3.5), INK, 1.2);
-            }
+            chart.plotting_area().draw(&ErrorBar::new_horizontal(middle, bar.min, bar.value, bar.max, INK, 6))?;
         }
-        svg.text((at(bar.max) + 7.0, middle + 4.0), Anchor::Start, 12.0, INK, &figure(bar.value));
+        let ((left, y), (right, _)) = (chart.backend_coord(&(0.0, middle)), chart.backend_coord(&(bar.max, middle)));
+        canvas.draw_text(&bar.label, &font(15, INK, HPos::Right), (left - 8, y))?;
+        canvas.draw_text(&figure(bar.value), &font(15, INK, HPos::Left), (right + 7, y))?;
     }
-    let bottom = top + ROW * panel.bars.len() as f64 + 14.0;
-    svg.text((x, bottom), Anchor::Start, 10.5, MUTED, &panel.note);
+    Ok(())
 }

@@ -1,7 +1,17 @@
 //! Line and scatter charts on linear or logarithmic axes, with error bars for the range over all rounds.
 
-use super::svg::{Anchor, Svg};
-use super::{GRID, INK, MUTED, figure};
+use std::ops::Range;
+
+use plotters::coord::ranged1d::{DefaultFormatting, KeyPointHint, Ranged};
+use plotters::coord::types::RangedCoordf64;
+use plotters::prelude::{
+    Cartesian2d, ChartBuilder, Circle, DrawingArea, ErrorBar, IntoLogRange, LogCoord, PathElement, Rectangle,
+    SVGBackend,
+};
+use plotters::style::text_anchor::HPos;
+use plotters::style::{Color, RGBColor, TRANSPARENT};
+
+use super::{Canvas, Drawn, GRID, INK, MUTED, bold, figure, font, render};
 
 /// A point, with the minimum and maximum over all rounds.
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +44,7 @@ pub(in crate::bench) enum Style {
 #[derive(Debug, Clone)]
 pub(in crate::bench) struct Series {
     pub(in crate::bench) name: String,
-    pub(in crate::bench) colour: &'static str,
+    pub(in crate::bench) colour: RGBColor,
     pub(in crate::bench) style: Style,
     pub(in crate::bench) points: Vec<Point>,
 }
@@ -59,140 +69,131 @@ pub(in crate::bench) struct Lines {
     pub(in crate::bench) shade: Option<(f64, f64, String)>,
 }
 
-pub(in crate::bench) const WIDTH: f64 = 960.0;
-pub(in crate::bench) const HEIGHT: f64 = 360.0;
-const LEFT: f64 = 76.0;
-const RIGHT: f64 = 40.0;
-const TOP: f64 = 64.0;
-const BOTTOM: f64 = 54.0;
+const SIZE: (u32, u32) = (960, 360);
+const SHADE: RGBColor = RGBColor(0xf3, 0xe9, 0xd2);
 
-/// Converts values to pixels.
+type Plot<'a> = DrawingArea<SVGBackend<'a>, Cartesian2d<Scale, Scale>>;
+
+impl Lines {
+    /// Returns the chart as SVG.
+    pub(in crate::bench) fn draw(&self) -> String {
+        render(SIZE, |canvas| self.draw_on(canvas))
+    }
+
+    fn draw_on(&self, canvas: &Canvas<'_>) -> Drawn {
+        let points = || self.series.iter().flat_map(|series| &series.points);
+        let x = Scale::new(&self.x, points().map(|point| point.x));
+        let y = Scale::new(&self.y, points().flat_map(|point| [point.min, point.max]));
+        let Range { start: bottom, end: top } = y.range();
+        canvas.draw_text(&self.title, &bold(19, INK, HPos::Left), (18, 20))?;
+        let area = canvas.margin(68, 8, 12, 40);
+        let mut chart = ChartBuilder::on(&area).x_label_area_size(46).y_label_area_size(70).build_cartesian_2d(x, y)?;
+        if let Some((from, to, name)) = &self.shade {
+            chart.plotting_area().draw(&Rectangle::new([(*from, top), (*to, bottom)], SHADE.filled()))?;
+            let (x, y) = chart.backend_coord(&(*from, top));
+            canvas.draw_text(name, &font(14, MUTED, HPos::Left), (x, y - 9))?;
+        }
+        let format = |value: &f64| figure(*value);
+        chart
+            .configure_mesh()
+            .disable_x_mesh()
+            .y_labels(8)
+            .bold_line_style(GRID)
+            .light_line_style(TRANSPARENT)
+            .axis_style(MUTED)
+            .label_style(font(14, MUTED, HPos::Center))
+            .axis_desc_style(font(15, INK, HPos::Center))
+            .x_label_formatter(&format)
+            .y_label_formatter(&format)
+            .x_desc(&self.x.name)
+            .y_desc(&self.y.name)
+            .draw()?;
+        // The legend is a row above the plot, where it hides no point.
+        let mut left = 82;
+        for (index, series) in self.series.iter().enumerate() {
+            series.draw(canvas, chart.plotting_area(), index == 0)?;
+            canvas.draw(&Rectangle::new([(left, 37), (left + 14, 47)], series.colour.filled()))?;
+            canvas.draw_text(&series.name, &font(15, INK, HPos::Left), (left + 20, 42))?;
+            left += 44 + 7 * series.name.len() as i32;
+        }
+        Ok(())
+    }
+}
+
+impl Series {
+    /// The labels of the first series go below their points and all others above, so that they don't overlap.
+    fn draw(&self, canvas: &Canvas<'_>, plot: &Plot<'_>, is_first: bool) -> Drawn {
+        let (colour, path) = (self.colour, Vec::from_iter(self.points.iter().map(|point| (point.x, point.y))));
+        match self.style {
+            Style::Line => plot.draw(&PathElement::new(path, colour)),
+            Style::Marked => {
+                plot.draw(&PathElement::new(path, colour.stroke_width(2)))?;
+                self.points.iter().try_for_each(|&Point { x, y, min, max }| {
+                    plot.draw(&ErrorBar::new_vertical(x, min, y, max, colour.filled(), 8))?;
+                    let (end, offset) = if is_first { (min, 13) } else { (max, -13) };
+                    let at = plot.map_coordinate(&(x, end));
+                    canvas.draw_text(&figure(y), &font(14, colour, HPos::Center), (at.0, at.1 + offset))
+                })
+            }
+            Style::Dots => {
+                path.iter().try_for_each(|at| plot.draw(&Circle::new(*at, 1, colour.filled())))?;
+                let Some(peak) = path.iter().max_by(|one, other| one.1.total_cmp(&other.1)) else { return Ok(()) };
+                plot.draw(&Circle::new(*peak, 4, colour.filled()))?;
+                let (label, (x, y)) = (format!("slowest request: {} ms", figure(peak.1)), plot.map_coordinate(peak));
+                let fits_right = x + 10 + 8 * label.len() as i32 <= SIZE.0 as i32;
+                let (offset, anchor) = if fits_right { (10, HPos::Left) } else { (-10, HPos::Right) };
+                canvas.draw_text(&label, &bold(15, colour, anchor), (x + offset, y))
+            }
+        }
+    }
+}
+
+/// A coordinate whose kind is chosen at run time, whereas plotters has a type for each kind.
 struct Scale {
-    logarithmic: bool,
-    low: f64,
-    high: f64,
-    from: f64,
-    to: f64,
+    axis: Axis,
+    range: Range<f64>,
 }
 
 impl Scale {
-    fn at(&self, value: f64) -> f64 {
-        let place = |value: f64| if self.logarithmic { value.max(1e-9).log10() } else { value };
-        let (low, high) = (place(self.low), place(self.high));
-        self.from + (self.to - self.from) * ((place(value) - low) / (high - low)).clamp(0.0, 1.0)
-    }
-
-    fn ticks(&self) -> Vec<f64> {
-        let mut ticks = Vec::new();
-        if self.logarithmic {
-            let mut tick = 10_f64.powf(self.low.log10().ceil());
-            while tick <= self.high * 1.0001 {
-                ticks.push(tick);
-                tick *= 10.0;
-            }
+    /// Covers the values and the axis's ticks, with room for labels.
+    fn new(axis: &Axis, values: impl Iterator<Item = f64>) -> Scale {
+        let all = values.chain(axis.ticks.iter().copied()).map(|value| (value, value));
+        let (low, high) = all.reduce(|all, one| (all.0.min(one.0), all.1.max(one.1))).unwrap_or((0.0, 1.0));
+        let range = if axis.logarithmic {
+            let low = low.max(1e-3);
+            low / 1.9..high.max(low * 10.0) * 1.9
         } else {
-            let raw = (self.high - self.low) / 6.0;
-            let power = 10_f64.powf(raw.log10().floor());
-            let step = [1.0, 2.0, 5.0, 10.0].map(|factor| factor * power).into_iter().find(|step| *step >= raw);
-            let step = step.unwrap_or(raw);
-            let mut tick = (self.low / step).ceil() * step;
-            while tick <= self.high + step * 1e-6 {
-                ticks.push(tick);
-                tick += step;
-            }
-        }
-        ticks
+            let low = low.min(0.0);
+            low..if high > low { high * 1.06 } else { low + 1.0 }
+        };
+        Scale { axis: axis.clone(), range }
     }
 }
 
-impl Lines {
-    /// Draws the chart.
-    pub(in crate::bench) fn draw(&self) -> String {
-        let mut svg = Svg::new(WIDTH, HEIGHT);
-        svg.bold((LEFT - 58.0, 26.0), Anchor::Start, 15.0, INK, &self.title);
-        let x = scale(&self.x, self.all(|point| [point.x, point.x]), LEFT, WIDTH - RIGHT);
-        let y = scale(&self.y, self.all(|point| [point.min, point.max]), HEIGHT - BOTTOM, TOP);
-        if let Some((from, to, name)) = &self.shade {
-            svg.rect(x.at(*from), TOP, (x.at(*to) - x.at(*from)).max(1.5), HEIGHT - BOTTOM - TOP, "#f3e9d2");
-            svg.text((x.at(*from), TOP - 5.0), Anchor::Start, 11.0, MUTED, name);
+impl Ranged for Scale {
+    type FormatOption = DefaultFormatting;
+    type ValueType = f64;
+
+    fn map(&self, value: &f64, pixels: (i32, i32)) -> i32 {
+        let value = value.max(self.range.start).min(self.range.end);
+        if self.axis.logarithmic {
+            LogCoord::from(self.range().log_scale()).map(&value, pixels)
+        } else {
+            RangedCoordf64::from(self.range()).map(&value, pixels)
         }
-        self.axes(&mut svg, &x, &y);
-        let mut legend = LEFT;
-        for (index, series) in self.series.iter().enumerate() {
-            draw(&mut svg, series, &x, &y, index);
-            svg.rect(legend, 38.0, 14.0, 10.0, series.colour);
-            svg.text((legend + 20.0, 47.0), Anchor::Start, 12.0, INK, &series.name);
-            legend += 44.0 + 7.2 * series.name.chars().count() as f64;
-        }
-        svg.finish()
     }
 
-    fn axes(&self, svg: &mut Svg, x: &Scale, y: &Scale) {
-        let bottom = HEIGHT - BOTTOM;
-        for tick in ticks(&self.y, y) {
-            svg.line((LEFT, y.at(tick)), (WIDTH - RIGHT, y.at(tick)), GRID, 1.0);
-            svg.text((LEFT - 8.0, y.at(tick) + 4.0), Anchor::End, 11.0, MUTED, &figure(tick));
+    fn key_points<Hint: KeyPointHint>(&self, hint: Hint) -> Vec<f64> {
+        if !self.axis.ticks.is_empty() {
+            self.axis.ticks.clone()
+        } else if self.axis.logarithmic {
+            LogCoord::from(self.range().log_scale()).key_points(hint)
+        } else {
+            RangedCoordf64::from(self.range()).key_points(hint)
         }
-        for tick in ticks(&self.x, x) {
-            svg.line((x.at(tick), bottom), (x.at(tick), bottom + 4.0), MUTED, 1.0);
-            svg.text((x.at(tick), bottom + 18.0), Anchor::Middle, 11.0, MUTED, &figure(tick));
-        }
-        svg.line((LEFT, bottom), (WIDTH - RIGHT, bottom), MUTED, 1.0);
-        svg.text(((LEFT + WIDTH - RIGHT) / 2.0, HEIGHT - 14.0), Anchor::Middle, 12.0, INK, &self.x.name);
-        svg.vertical_text((20.0, (TOP + bottom) / 2.0), 12.0, INK, &self.y.name);
     }
 
-    fn all(&self, of: impl Fn(&Point) -> [f64; 2]) -> Vec<f64> {
-        self.series.iter().flat_map(|series| &series.points).flat_map(of).collect()
-    }
-}
-
-fn ticks(axis: &Axis, scale: &Scale) -> Vec<f64> {
-    if axis.ticks.is_empty() { scale.ticks() } else { axis.ticks.clone() }
-}
-
-fn scale(axis: &Axis, values: Vec<f64>, from: f64, to: f64) -> Scale {
-    let values: Vec<f64> = values.into_iter().chain(axis.ticks.iter().copied()).collect();
-    let low = values.iter().copied().fold(f64::INFINITY, f64::min);
-    let high = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
-    let (low, high) = if values.is_empty() { (0.0, 1.0) } else { (low, high) };
-    if axis.logarithmic {
-        let low = low.max(1e-3);
-        Scale { logarithmic: true, low: low / 1.9, high: high.max(low * 10.0) * 1.9, from, to }
-    } else {
-        let low = low.min(0.0);
-        Scale { logarithmic: false, low, high: if high > low { high * 1.06 } else { low + 1.0 }, from, to }
-    }
-}
-
-fn draw(svg: &mut Svg, series: &Series, x: &Scale, y: &Scale, index: usize) {
-    let at = |point: &Point| (x.at(point.x), y.at(point.y));
-    if series.style != Style::Dots {
-        let points: Vec<_> = series.points.iter().map(at).collect();
-        svg.polyline(&points, series.colour, if series.style == Style::Line { 1.4 } else { 2.0 });
-    }
-    match series.style {
-        Style::Line => {}
-        Style::Dots => {
-            series.points.iter().for_each(|point| svg.circle(at(point), 1.3, series.colour));
-            if let Some(peak) = series.points.iter().max_by(|one, other| one.y.total_cmp(&other.y)) {
-                let (px, py) = at(peak);
-                let label = format!("slowest request: {} ms", figure(peak.y));
-                let fits_right = px + 10.0 + 7.6 * label.len() as f64 <= WIDTH;
-                let (offset, anchor) = if fits_right { (10.0, Anchor::Start) } else { (-10.0, Anchor::End) };
-                svg.circle((px, py), 4.5, series.colour);
-                svg.bold((px + offset, py + 4.0), anchor, 12.0, series.colour, &label);
-            }
-        }
-        Style::Marked => {
-            for point in &series.points {
-                let (px, py) = at(point);
-                svg.line((px, y.at(point.min)), (px, y.at(point.max)), series.colour, 1.6);
-                svg.circle((px, py), 4.0, series.colour);
-                // Labels of the first series go below their points, all others above, so that they don't overlap.
-                let label = if index == 0 { y.at(point.min) + 17.0 } else { y.at(point.max) - 9.0 };
-                svg.text((px, label), Anchor::Middle, 11.0, series.colour, &figure(point.y));
-            }
-        }
+    fn range(&self) -> Range<f64> {
+        self.range.clone()
     }
 }

@@ -3,19 +3,25 @@
 mod bars;
 mod lines;
 mod png;
-mod svg;
 
 pub(super) use bars::{Bar, Panel, panels};
 pub(super) use lines::{Axis, Lines, Point, Series, Style};
 pub(super) use png::PngConverter;
-pub(super) use svg::escape;
+
+use plotters::coord::Shift;
+use plotters::prelude::{DrawingArea, DrawingAreaErrorKind, IntoDrawingArea, SVGBackend};
+use plotters::style::text_anchor::{HPos, Pos, VPos};
+use plotters::style::{FontStyle, IntoFont, RGBColor, TextStyle, WHITE};
 
 use super::stack::Stack;
 use super::statistics::Spread;
 
-const INK: &str = "#1f2933";
-const MUTED: &str = "#66727f";
-const GRID: &str = "#e3e7eb";
+const INK: RGBColor = RGBColor(0x1f, 0x29, 0x33);
+const MUTED: RGBColor = RGBColor(0x66, 0x72, 0x7f);
+const GRID: RGBColor = RGBColor(0xe3, 0xe7, 0xeb);
+
+type Canvas<'a> = DrawingArea<SVGBackend<'a>, Shift>;
+type Drawn = Result<(), DrawingAreaErrorKind<std::io::Error>>;
 
 /// A chart with its name, which is also the name of its files.
 #[derive(Debug, Clone)]
@@ -27,19 +33,39 @@ pub(super) struct Chart {
 }
 
 /// A stack's color in all charts, from the colorblind-safe Okabe-Ito palette.
-pub(super) fn colour(stack: Stack) -> &'static str {
+pub(super) fn colour(stack: Stack) -> RGBColor {
     match stack {
-        Stack::Kernel => "#7a8490",
-        Stack::Migd => "#0072b2",
-        Stack::MigdMoved => "#56b4e9",
-        Stack::HomeRouted => "#e69f00",
-        Stack::Smoltcp => "#009e73",
-        Stack::Criu => "#d55e00",
-        Stack::Pasta => "#cc79a7",
-        Stack::MigdOther => "#332288",
-        Stack::Bridge => "#999933",
-        Stack::MigdKernel => "#882255",
+        Stack::Kernel => RGBColor(0x7a, 0x84, 0x90),
+        Stack::Migd => RGBColor(0x00, 0x72, 0xb2),
+        Stack::MigdMoved => RGBColor(0x56, 0xb4, 0xe9),
+        Stack::HomeRouted => RGBColor(0xe6, 0x9f, 0x00),
+        Stack::Smoltcp => RGBColor(0x00, 0x9e, 0x73),
+        Stack::Criu => RGBColor(0xd5, 0x5e, 0x00),
+        Stack::Pasta => RGBColor(0xcc, 0x79, 0xa7),
+        Stack::MigdOther => RGBColor(0x33, 0x22, 0x88),
+        Stack::Bridge => RGBColor(0x99, 0x99, 0x33),
+        Stack::MigdKernel => RGBColor(0x88, 0x22, 0x55),
     }
+}
+
+/// Returns the SVG of a drawing. Its background is opaque, so that it is also readable on dark pages.
+fn render(size: (u32, u32), draw: impl FnOnce(&Canvas<'_>) -> Drawn) -> String {
+    let mut svg = String::new();
+    let canvas = SVGBackend::with_string(&mut svg, size).into_drawing_area();
+    let drawn = canvas.fill(&WHITE).and_then(|()| draw(&canvas)).and_then(|()| canvas.present());
+    drawn.expect("a string can be written");
+    drop(canvas);
+    svg
+}
+
+/// Text that is centered vertically on its point.
+fn font(size: u32, colour: RGBColor, anchor: HPos) -> TextStyle<'static> {
+    ("sans-serif", size).into_font().color(&colour).pos(Pos::new(anchor, VPos::Center))
+}
+
+fn bold(size: u32, colour: RGBColor, anchor: HPos) -> TextStyle<'static> {
+    let regular = font(size, colour, anchor);
+    TextStyle { font: regular.font.style(FontStyle::Bold), ..regular }
 }
 
 /// Formats a value with about three significant digits.
@@ -71,6 +97,22 @@ mod tests {
         let figures = [0.0, 0.0123, 0.5, 1.234, 12.34, 123.4, 1234.0, 12_345.6, 100.0, 10.0];
         let expected = ["0", "0.012", "0.5", "1.23", "12.3", "123", "1234", "12,346", "100", "10"];
         assert_eq!(figures.map(figure), expected);
+    }
+
+    #[test]
+    fn charts_show_their_values() {
+        let (colour, points) = (colour(Stack::Migd), vec![Point::single(1.0, 0.0), Point::single(64.0, 12.5)]);
+        for (style, logarithmic) in [(Style::Marked, true), (Style::Dots, false)] {
+            let axis = |ticks| Axis { name: "a < b".into(), logarithmic, ticks };
+            let series = vec![Series { name: "migd".into(), colour, style, points: points.clone() }];
+            let (x, y, shade) = (axis(vec![1.0, 77.0]), axis(Vec::new()), Some((1.0, 2.0, "shade".into())));
+            let svg = Lines { title: "title".into(), x, y, series, shade }.draw();
+            assert!(["12.5", "\n77\n", "a &lt; b", "</svg>"].iter().all(|text| svg.contains(text)), "{svg}");
+        }
+        let bars = vec![Bar { label: "migd".into(), colour, value: 12.5, min: 0.0, max: 20.0 }];
+        let panel = Panel { title: "panel".into(), subtitle: String::new(), bars, note: String::new() };
+        assert!(panels("title", &[panel]).contains("12.5"));
+        assert!(panels("title", &[]).contains("title"));
     }
 
     #[test]

@@ -206,7 +206,7 @@ impl Engine {
     }
 
     /// The engine's color in charts.
-    pub(super) fn colour(self) -> &'static str {
+    pub(super) fn colour(self) -> plotters::style::RGBColor {
         colour(match self {
             Engine::Migd | Engine::MigdPlain | Engine::MigdOther => Stack::Migd,
             Engine::Criu => Stack::Criu,

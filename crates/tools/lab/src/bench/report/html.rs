@@ -3,7 +3,6 @@
 use std::fmt::Write as _;
 
 use super::{Section, Table};
-use crate::bench::chart::escape;
 
 const STYLE: &str = "\
 body{font:15px/1.5 'DejaVu Sans',Verdana,Helvetica,sans-serif;color:#1f2933;background:#f6f7f9;margin:0}\
@@ -57,6 +56,10 @@ fn table(out: &mut String, table: &Table) {
         escape(&table.title),
         cells("th", &table.header)
     );
+}
+
+fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
 #[cfg(test)]
