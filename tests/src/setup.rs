@@ -17,11 +17,8 @@ const ZONES: Shaping = Shaping::new(500, 2);
 #[must_use]
 pub struct Setup {
     spec: Spec,
-    storage: Storage,
     has_histories: bool,
-    network: Network,
     links: Shaping,
-    resources: Resources,
     /// Shell commands that precede each `migd` that the lab starts.
     prelude: String,
 }
@@ -33,17 +30,9 @@ impl Default for Setup {
 }
 
 impl Setup {
-    /// A lab with the members of `spec`. Its name and its binary are replaced.
+    /// A lab with separate disks and otherwise like `spec`. Its name and its binary are replaced.
     pub fn of(spec: Spec) -> Setup {
-        Setup {
-            spec,
-            storage: Disks::Separate.into(),
-            has_histories: false,
-            network: Network::Routed,
-            links: Shaping::default(),
-            resources: Resources::default(),
-            prelude: String::new(),
-        }
+        Setup { spec, has_histories: false, links: Shaping::default(), prelude: String::new() }.disks(Disks::Separate)
     }
 
     /// Sets the number of nodes.
@@ -53,7 +42,7 @@ impl Setup {
 
     /// Chooses the kind of the disks, or further shared paths.
     pub fn disks(self, storage: impl Into<Storage>) -> Setup {
-        Setup { storage: storage.into(), ..self }
+        Setup { spec: Spec { storage: storage.into(), ..self.spec }, ..self }
     }
 
     /// Clones the disks, and then creates and deletes different files on each. So the same inode number stands for
@@ -64,7 +53,7 @@ impl Setup {
 
     /// Chooses the kind of the network.
     pub fn network(self, network: Network) -> Setup {
-        Setup { network, ..self }
+        Setup { spec: Spec { network, ..self.spec }, ..self }
     }
 
     /// Gives the links between the nodes a rate limit and a delay.
@@ -79,7 +68,7 @@ impl Setup {
 
     /// Gives each node CPUs and memory of its own.
     pub fn resources(self, resources: Resources) -> Setup {
-        Setup { resources, ..self }
+        Setup { spec: Spec { resources, ..self.spec }, ..self }
     }
 
     /// Shortens leases, heartbeats and probes, for tests that wait until a failure is noticed.
@@ -127,9 +116,9 @@ impl Setup {
             fs::set_permissions(&spec.binary, PermissionsExt::from_mode(0o755))?;
         }
         let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace");
-        let storage =
-            self.storage.share(directory.path()).share(checkout).share(binary()).share(std::env::current_exe()?);
-        let lab = Lab::up_limited(&spec, &storage, self.network, self.resources)?;
+        spec.storage =
+            spec.storage.share(directory.path()).share(checkout).share(binary()).share(std::env::current_exe()?);
+        let lab = Lab::up(&spec)?;
         lab.shape(self.links, &binary())?;
         if self.has_histories {
             write_histories(&lab)?;

@@ -167,16 +167,20 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
             metrics,
             json,
         } => {
-            let etcd = store.members();
-            up(
-                &Spec { nodes, clients, prefix, etcd, plain: unencrypted, subnets, ..Spec::new(args.lab)? },
-                Storage { shared: share, ..Storage::new(disks) },
+            let (etcd, plain, storage) = (store.members(), unencrypted, Storage { shared: share, ..disks.into() });
+            let spec = Spec {
+                nodes,
+                clients,
+                prefix,
+                etcd,
+                plain,
+                subnets,
+                storage,
                 network,
-                shaping,
                 resources,
-                metrics,
-                json,
-            )
+                ..Spec::new(args.lab)?
+            };
+            up(spec, shaping, metrics, json)
         }
         LabCommand::Exec { place, command } => exec(&args.lab, &place, &command),
         LabCommand::Reboot { node } => reboot(&args.lab, &node),
@@ -188,20 +192,12 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     }
 }
 
-fn up(
-    spec: &Spec,
-    mut storage: Storage,
-    network: Network,
-    shaping: Shaping,
-    resources: Resources,
-    metrics: bool,
-    json: bool,
-) -> anyhow::Result<ExitCode> {
+fn up(mut spec: Spec, shaping: Shaping, metrics: bool, json: bool) -> anyhow::Result<ExitCode> {
     // `migd run` starts a job in the caller's working directory, and a developer's programs are in a checkout.
     let directory = std::env::current_dir().ok();
-    storage.shared.extend(directory.iter().chain([&spec.binary]).filter_map(|path| checkout_around(path)));
-    storage.directories.extend(directory.filter(|path| namespace::is_private(path)));
-    let mut lab = Lab::up_limited(spec, &storage, network, resources)?;
+    spec.storage.shared.extend(directory.iter().chain([&spec.binary]).filter_map(|path| checkout_around(path)));
+    spec.storage.directories.extend(directory.filter(|path| namespace::is_private(path)));
+    let mut lab = Lab::up(&spec)?;
     if metrics {
         lab.serve_metrics()?;
     }

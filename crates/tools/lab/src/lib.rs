@@ -3,7 +3,7 @@
 //! A lab consists of a switch, nodes and clients. Each is a named network namespace, so `ip netns exec` works on it.
 //! Each node runs its own daemon with its own state directory. A lab does not touch the host's network namespace, so
 //! several labs can run at once. The nodes share the host's files or have their own disks ([`Disks`],
-//! [`Lab::up_with`]).
+//! [`Spec::storage`]).
 //!
 //! [`Lab::up`] creates a lab, and dropping the [`Lab`] removes it. `migd lab up` calls [`Lab::keep`], so its lab
 //! remains until `migd lab down`. [`demo`] and [`bench`](mod@bench) implement `migd demo` and `migd bench`.
@@ -78,6 +78,10 @@ pub struct Spec {
     pub subnets: usize,
     /// The `migd` to run as daemon.
     pub binary: PathBuf,
+    /// The nodes' disks. Their images are in the directory for temporary files (`TMPDIR`).
+    pub storage: Storage,
+    pub network: Network,
+    pub resources: Resources,
 }
 
 impl Spec {
@@ -96,6 +100,9 @@ impl Spec {
             plain: false,
             subnets: 1,
             binary,
+            storage: Storage::default(),
+            network: Network::default(),
+            resources: Resources::default(),
         })
     }
 }
@@ -123,31 +130,7 @@ impl Lab {
     /// # Errors
     /// When any step fails; the partial lab is removed. If a daemon failed, the error includes the end of its log.
     pub fn up(spec: &Spec) -> anyhow::Result<Lab> {
-        Lab::up_with(spec, &Storage::default())
-    }
-
-    /// As [`Lab::up`], with the choice of the nodes' disks. Their images are in the directory for temporary files
-    /// (`TMPDIR`).
-    ///
-    /// # Errors
-    /// As [`Lab::up`].
-    pub fn up_with(spec: &Spec, storage: &Storage) -> anyhow::Result<Lab> {
-        Lab::up_on(spec, storage, Network::default())
-    }
-
-    /// As [`Lab::up_with`], with the choice of the network.
-    ///
-    /// # Errors
-    /// As [`Lab::up`].
-    pub fn up_on(spec: &Spec, storage: &Storage, network: Network) -> anyhow::Result<Lab> {
-        Lab::up_limited(spec, storage, network, Resources::default())
-    }
-
-    /// As [`Lab::up_on`], with CPUs and memory of its own for each node.
-    ///
-    /// # Errors
-    /// As [`Lab::up`], and if the machine has too few CPUs.
-    pub fn up_limited(spec: &Spec, storage: &Storage, network: Network, resources: Resources) -> anyhow::Result<Lab> {
+        let Spec { ref storage, network, resources, .. } = *spec;
         let names = LabNames::new(&spec.name)?;
         let allotment = Allotment::plan(&names, spec.nodes, resources)?;
         let mut layout = Layout::plan(&names, spec.nodes, spec.clients, &spec.prefix)?
@@ -197,8 +180,7 @@ impl Lab {
     fn open(name: &str) -> anyhow::Result<Lab> {
         let names = LabNames::new(name)?;
         let layout = Layout::load(&names)?;
-        // A lab of an earlier release has no such link.
-        let binary = std::fs::read_link(names.root().join(BINARY_LINK)).or_else(|_| std::env::current_exe())?;
+        let binary = std::fs::read_link(names.root().join(BINARY_LINK)).context("can't find the lab's binary")?;
         Ok(Lab {
             layout,
             network: Network::load(&names)?,

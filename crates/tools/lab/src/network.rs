@@ -60,11 +60,7 @@ impl Network {
     }
 
     pub(super) fn load(names: &LabNames) -> anyhow::Result<Network> {
-        match fs::read(names.root().join(Network::FILE)) {
-            // A lab of an earlier release.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Network::Routed),
-            read => Ok(serde_json::from_slice(&read?)?),
-        }
+        Ok(serde_json::from_slice(&fs::read(names.root().join(Network::FILE))?)?)
     }
 }
 

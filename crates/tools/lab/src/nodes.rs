@@ -54,7 +54,7 @@ pub(super) struct Daemon {
 impl Daemon {
     /// Starts the daemon of the node with this index. The first node creates the cluster, and the others join it.
     ///
-    /// `binary` may be an earlier release, so only options that every release knows are passed, and `entry_hook`.
+    /// `binary` may be an earlier release, so it gets only options that release 0.4 knows.
     pub(super) fn start(
         binary: &Path,
         names: &LabNames,

@@ -64,7 +64,7 @@ impl Allotment {
         std::fs::write(&path, host::json::to_vec(self)?).with_context(|| format!("can't write {}", path.display()))
     }
 
-    /// A lab of an earlier release has no such file.
+    /// A lab that has crashed while it was created may lack the file.
     pub(crate) fn load(names: &LabNames) -> Allotment {
         let text = std::fs::read(Allotment::path(names)).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()

@@ -94,7 +94,8 @@ impl Testbed {
         if let Some(binary) = &setup.binary {
             spec.binary = binary.canonicalize().with_context(|| format!("can't find {}", binary.display()))?;
         }
-        let lab = Lab::up_with(&spec, &Storage::new(setup.disks).share(std::env::current_exe()?))?;
+        spec.storage = Storage::new(setup.disks).share(std::env::current_exe()?);
+        let lab = Lab::up(&spec)?;
         lab.shape(setup.link, &std::env::current_exe()?)?;
         let files = tempfile::Builder::new().prefix("migd-bench").tempdir();
         let files = files.context("can't create a directory for the servers' files")?;
