@@ -44,7 +44,7 @@ impl Lab {
     }
 
     /// [`Lab::run`] with the options that `define` sets.
-    pub(crate) fn run_defined(
+    pub fn run_defined(
         &self,
         node: &str,
         name: &str,
@@ -71,7 +71,7 @@ impl Lab {
     }
 
     /// Why a node can't run jobs with `--tcp kernel`, if it can't.
-    pub(crate) fn kernel_tcp_obstacle(&self, node: &str) -> Option<String> {
+    pub fn kernel_tcp_obstacle(&self, node: &str) -> Option<String> {
         match call(&self.control(node), &request::CheckKernelTcp::new(None)) {
             Ok(obstacle) => obstacle.map(|obstacle| obstacle.message),
             Err(error) => Some(error.to_string()),
@@ -94,7 +94,7 @@ impl Lab {
     }
 
     /// Requests a migration from the node `from`, and waits until it has ended.
-    pub(crate) fn outcome(
+    pub fn outcome(
         &self,
         job: &str,
         from: &str,

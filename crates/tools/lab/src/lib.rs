@@ -27,10 +27,10 @@ mod processes;
 mod reboot;
 mod resources;
 mod shaping;
-mod sysctl;
+pub mod sysctl;
 mod syslog;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Child;
@@ -266,6 +266,18 @@ impl Lab {
     #[must_use]
     pub fn names(&self) -> &LabNames {
         &self.names
+    }
+
+    /// The number of the lab's processes, with those of its jobs.
+    #[must_use]
+    pub fn count_processes(&self) -> usize {
+        processes::ProcessSelector::for_lab(self.names.lab(), BTreeSet::new()).find().len()
+    }
+
+    /// The cgroup above those of the nodes; `None` if the machine has no cgroup v2.
+    #[must_use]
+    pub fn cgroup(&self) -> Option<PathBuf> {
+        cgroups::root(&self.names)
     }
 
     /// The control socket of a node's daemon.

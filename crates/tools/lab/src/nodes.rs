@@ -92,10 +92,10 @@ impl Daemon {
                 .arg("--prefix")
                 .arg(layout.prefix6.to_string()),
         };
-        // Earlier releases would reject the option --open.
+        // Release 0.4 would reject the option --open.
         command.envs(is_open.then_some(("MIGD_OPEN_CLUSTER", "true")));
         if let Some(url) = layout.store_url() {
-            command.arg("--directory").arg(url);
+            command.arg("--store").arg(url);
         }
         command.args(entry_hook.map(|hook| format!("--entry-hook={hook}")));
         command.args(std::env::var(TCP_VARIABLE).ok().map(|engine| format!("--tcp={engine}")));

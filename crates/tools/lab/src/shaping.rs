@@ -41,14 +41,14 @@ const PPM_PER_PERCENT: f64 = 1e4;
 pub struct Shaping {
     /// Limit each node's outgoing traffic, including that to clients, to this many Mbit/s (needs iproute2)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    pub(crate) link_mbit_s: Option<u32>,
+    pub link_mbit_s: Option<u32>,
     /// Round-trip time between nodes in milliseconds; clients are not delayed (needs iproute2)
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u32).range(1..=2000))]
-    pub(crate) rtt_ms: Option<u32>,
+    pub rtt_ms: Option<u32>,
     /// Drop this percentage of the packets between nodes at random, in each direction
     #[arg(long = "loss-percent", value_name = "PERCENT", requires = "rtt_ms", value_parser = parse_loss)]
     #[serde(default)]
-    pub(crate) loss_ppm: Option<u32>,
+    pub loss_ppm: Option<u32>,
 }
 
 fn parse_loss(text: &str) -> Result<u32, &'static str> {
@@ -72,7 +72,7 @@ impl Shaping {
     }
 
     /// Takes the properties that are not set from `defaults`.
-    pub(crate) fn or(self, defaults: Shaping) -> Shaping {
+    pub fn or(self, defaults: Shaping) -> Shaping {
         Shaping {
             link_mbit_s: self.link_mbit_s.or(defaults.link_mbit_s),
             rtt_ms: self.rtt_ms.or(defaults.rtt_ms),
@@ -80,7 +80,7 @@ impl Shaping {
         }
     }
 
-    pub(crate) fn is_none(self) -> bool {
+    pub fn is_none(self) -> bool {
         self == Shaping::default()
     }
 }

@@ -23,7 +23,7 @@ pub(super) fn check_neighbour_limit(nodes: usize) -> anyhow::Result<()> {
 }
 
 /// Sets sysctls in the calling thread's network namespace. IPv6 sysctls are skipped on a kernel without IPv6.
-pub(super) fn set_all(settings: &[(&str, &str)]) -> io::Result<()> {
+pub fn set_all(settings: &[(&str, &str)]) -> io::Result<()> {
     for (name, value) in settings {
         let path = format!("/proc/sys/net/{name}");
         match fs::write(&path, value) {

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context;
 
-pub(crate) use report::longest_operation;
+pub use report::longest_operation;
 pub use report::{MoveReport, Report};
 
 /// Arguments of `migd demo`.
@@ -69,13 +69,13 @@ fn refuse_too_large(dataset_mb: usize) -> anyhow::Result<()> {
 }
 
 /// Turns SIGINT, SIGTERM, SIGHUP and SIGQUIT into a flag, so that the lab is removed before the program exits.
-pub(crate) struct Interrupt {
+pub struct Interrupt {
     flag: std::sync::Arc<AtomicBool>,
 }
 
 impl Interrupt {
     /// Starts to watch for signals.
-    pub(crate) fn watch() -> anyhow::Result<Interrupt> {
+    pub fn watch() -> anyhow::Result<Interrupt> {
         use tokio::signal::unix::{SignalKind, signal};
         let flag = std::sync::Arc::new(AtomicBool::new(false));
         let seen = std::sync::Arc::clone(&flag);
@@ -101,7 +101,7 @@ impl Interrupt {
     }
 
     /// Fails if a signal has arrived.
-    pub(crate) fn check(&self) -> anyhow::Result<()> {
+    pub fn check(&self) -> anyhow::Result<()> {
         if self.flag.load(Ordering::Relaxed) {
             anyhow::bail!("interrupted");
         }
@@ -109,7 +109,7 @@ impl Interrupt {
     }
 
     /// Sleeps; a signal ends the sleep with an error.
-    pub(crate) fn sleep(&self, duration: std::time::Duration) -> anyhow::Result<()> {
+    pub fn sleep(&self, duration: std::time::Duration) -> anyhow::Result<()> {
         let end = std::time::Instant::now() + duration;
         loop {
             self.check()?;

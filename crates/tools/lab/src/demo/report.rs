@@ -108,7 +108,7 @@ pub(super) fn longest(operations: &[Operation], from: Instant, to: Instant) -> D
 }
 
 /// The longest operation that overlaps the time between `from` and `to`.
-pub(crate) fn longest_operation(operations: &[Operation], from: Instant, to: Instant) -> Option<&Operation> {
+pub fn longest_operation(operations: &[Operation], from: Instant, to: Instant) -> Option<&Operation> {
     let first = operations.partition_point(|operation| operation.ended < from);
     let within = operations[first..].iter().take_while(|operation| operation.began <= to);
     within.max_by_key(|operation| operation.duration())

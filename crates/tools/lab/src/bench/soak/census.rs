@@ -8,7 +8,6 @@ use serde::Serialize;
 
 use crate::bench::procfs;
 use crate::bench::testbed::Testbed;
-use crate::processes::ProcessSelector;
 
 /// Growth that is not a leak. Each arena of malloc fills once, and pools and the clients' connections vary.
 const SLACK_KB: u64 = 16 << 10;
@@ -46,8 +45,8 @@ impl Census {
         let lab = testbed.lab();
         let name = lab.names().lab();
         let mut census = Census::default();
-        census.add("lab: processes", ProcessSelector::for_lab(name, BTreeSet::new()).find().len() as u64, 0);
-        census.add("lab: cgroups", crate::cgroups::root(lab.names()).map_or(0, |root| usage(&root).directories), 0);
+        census.add("lab: processes", lab.count_processes() as u64, 0);
+        census.add("lab: cgroups", lab.cgroup().map_or(0, |root| usage(&root).directories), 0);
         for daemon in &lab.daemons {
             let node = &daemon.node;
             let (tcp, others) = split_tcp(daemon.pid());
