@@ -136,7 +136,7 @@ pub enum Command {
     /// Migrate a Redis server under load in a temporary lab
     Demo(lab::demo::Args),
     /// Run benchmarks in a temporary lab
-    Bench(lab::bench::Args),
+    Bench(bench::Args),
     /// Show the versions of this program and of the daemon
     Version,
     /// Print the completion script for a shell

@@ -94,7 +94,7 @@ fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCo
         }
         Command::Lab(args) => lab::main(args),
         Command::Demo(args) => lab::demo::main(args),
-        Command::Bench(args) => lab::bench::main(args),
+        Command::Bench(args) => bench::main(args),
         Command::Run(args) => block_on(run::foreground::run(&target, args)),
         Command::Logs(args) => block_on(examine::logs::logs(&target, args)),
         Command::History(args) => block_on(monitor::history::history(&target, args)),

@@ -1,6 +1,7 @@
 //! Load information, its spread by gossip, and the decisions where jobs run.
 //!
-//! This crate has no I/O, clock or threads. The daemon and the simulator pass in the time, measurements and messages.
+//! This crate has no I/O, clock or threads. The daemon and `balance-simulator` pass in the time, measurements and
+//! messages.
 //!
 //! | module | purpose |
 //! | --- | --- |
@@ -8,11 +9,9 @@
 //! | [`gossip`] | spreads each node's load to all others |
 //! | [`placement`] | labels, constraints, and the choice of the best node for a job |
 //! | [`balancer`], [`policy`] | which jobs a node moves away, and where |
-//! | [`simulation`] | all of these in a simulated cluster |
 
 pub mod balancer;
 pub mod gossip;
 pub mod load;
 pub mod placement;
 pub mod policy;
-pub mod simulation;

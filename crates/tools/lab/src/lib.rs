@@ -6,9 +6,8 @@
 //! [`Spec::storage`]).
 //!
 //! [`Lab::up`] creates a lab, and dropping the [`Lab`] removes it. `migd lab up` calls [`Lab::keep`], so its lab
-//! remains until `migd lab down`. [`demo`] and [`bench`](mod@bench) implement `migd demo` and `migd bench`.
+//! remains until `migd lab down`. [`demo`] implements `migd demo`.
 
-pub mod bench;
 mod boot;
 mod cgroups;
 mod cleanup;
@@ -266,6 +265,17 @@ impl Lab {
     #[must_use]
     pub fn names(&self) -> &LabNames {
         &self.names
+    }
+
+    /// The `migd` that the nodes run.
+    #[must_use]
+    pub fn binary(&self) -> &Path {
+        &self.binary
+    }
+
+    /// The nodes and PIDs of the daemons that this value has started.
+    pub fn daemons(&self) -> impl ExactSizeIterator<Item = (&str, u32)> {
+        self.daemons.iter().map(|daemon| (daemon.node.as_str(), daemon.pid()))
     }
 
     /// The number of the lab's processes, with those of its jobs.
