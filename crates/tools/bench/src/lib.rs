@@ -68,7 +68,7 @@ enum BenchCommand {
         #[arg(long, value_name = "MS", default_value_t = 1000)]
         interval_ms: u64,
         /// Also measure home-routed sockets, over encrypted and unencrypted links
-        #[arg(long, alias = "with-plain")]
+        #[arg(long)]
         with_unencrypted: bool,
     },
     /// Measure round-trip latency, redis-benchmark and connection rate of kernel TCP and migd

@@ -57,10 +57,10 @@ enum LabCommand {
         #[arg(long, value_name = "PREFIX", default_value = "10.77.0.0/16")]
         prefix: String,
         /// Backend of the cluster store
-        #[arg(long, alias = "directory", value_name = "BACKEND", default_value = "embedded")]
+        #[arg(long, value_name = "BACKEND", default_value = "embedded")]
         store: StoreBackend,
         /// Run the nodes without certificates and encryption
-        #[arg(long, alias = "plain")]
+        #[arg(long)]
         unencrypted: bool,
         /// Number of subnets, connected by a router; nodes and clients are assigned to them round-robin
         #[arg(long, value_name = "N", default_value_t = 1)]

@@ -102,7 +102,7 @@ pub(crate) struct Args {
     #[arg(long)]
     without_criu: bool,
     /// Also measure migd between nodes with unencrypted links
-    #[arg(long, alias = "with-plain")]
+    #[arg(long)]
     with_unencrypted: bool,
     /// Also measure this other migd binary, without the options for `migd move`; its links are unencrypted with
     /// --with-unencrypted

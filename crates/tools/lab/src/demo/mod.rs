@@ -22,7 +22,7 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value_t = 0)]
     dataset_mb: usize,
     /// Backend of the cluster store; with etcd, one member is killed and restarted during the demo
-    #[arg(long, alias = "directory", value_name = "BACKEND", default_value = "embedded")]
+    #[arg(long, value_name = "BACKEND", default_value = "embedded")]
     store: crate::StoreBackend,
     /// Print only the result, as JSON
     #[arg(long)]
