@@ -8,7 +8,7 @@ use std::{
 
 use ipnet::IpNet;
 
-use super::{Cluster, ClusterError, RACES_MAX, State, claim::Claim, jobs::recorded};
+use super::{Cluster, ClusterError, RACES_MAX, State, assignment::Assignment, jobs::recorded};
 use crate::{
     allocator::{Family, Pick, RecordedState, addresses},
     records::{
@@ -43,20 +43,20 @@ pub struct NodeRemoval {
 impl Cluster {
     /// Claims an address from this node's blocks, or the first address of a free block that the same transaction
     /// leases.
-    pub(super) async fn claim_any(&self, family: Family) -> Result<Claim, ClusterError> {
+    pub(super) async fn pick_any(&self, family: Family) -> Result<Assignment, ClusterError> {
         if let Some(pick) = self.pick(family) {
-            return Ok(Claim::of(pick));
+            return Ok(Assignment::of(pick));
         }
         // The known leases may be outdated.
         let recorded = self.refresh_blocks().await?;
         self.refresh_cluster_record().await?;
         if let Some(pick) = self.pick(family) {
-            return Ok(Claim::of(pick));
+            return Ok(Assignment::of(pick));
         }
         if self.take_over(family, recorded).await?
             && let Some(pick) = self.pick(family)
         {
-            return Ok(Claim::of(pick));
+            return Ok(Assignment::of(pick));
         }
         let nets: Vec<_> = self.record().of_family(family).map(|prefix| prefix.net.to_string()).collect();
         Err(ClusterError::Exhausted { prefixes: nets.join(", ") })

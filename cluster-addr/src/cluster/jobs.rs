@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::claim::Claim;
+use super::assignment::Assignment;
 use super::companion::{self, Companion};
 use super::lost::RestartSpec;
 use super::{Cluster, ClusterError, RACES_MAX, check_name};
@@ -63,7 +63,7 @@ pub enum Transfer {
 #[derive(Debug, Clone)]
 pub(super) struct UnconfirmedWrite {
     record: JobRecord,
-    claims: Vec<Claim>,
+    assignments: Vec<Assignment>,
 }
 
 impl Cluster {
@@ -94,12 +94,12 @@ impl Cluster {
     ) -> Result<JobRecord, ClusterError> {
         check_name(&job.name)?;
         for _ in 0..RACES_MAX {
-            let (reservation, claims) = match &restart.of {
-                Some(lost) => self.claims_of_lost(lost).await?,
-                None => self.claims(&job.wanted).await?,
+            let (reservation, assignments) = match &restart.of {
+                Some(lost) => self.assignments_of_lost(lost).await?,
+                None => self.assignments(&job.wanted).await?,
             };
-            let Some(mut record) = self.record_of(&job, reservation.as_ref(), &claims) else {
-                self.put_back(&claims, None);
+            let Some(mut record) = self.record_of(&job, reservation.as_ref(), &assignments) else {
+                self.put_back(&assignments, None);
                 return Err(StoreError::Storage("the cluster has no IPv4 prefix".to_owned()).into());
             };
             if let Some(former) = restart.of.as_ref().filter(|former| former.job.id == job.id) {
@@ -121,23 +121,23 @@ impl Cluster {
                 transaction = transaction.expect(reservation_key(&reservation.name), unchanged);
             }
             let held = encode(&AddressRecord::Held { job: job.id.clone() });
-            transaction = self.with_claims(transaction, &claims, &held);
+            transaction = self.with_assignments(transaction, &assignments, &held);
             let companion = companion(&record);
             let is_fenced_by_caller = record.owner.epoch > 1 && !companion.conditions.is_empty();
             match self.transact_with_retry(&transaction.and(&companion), &key, &encoded).await {
                 Ok(outcome) if companion::has_failed(&companion, &outcome) => {
-                    self.put_back(&claims, None);
+                    self.put_back(&assignments, None);
                     return Err(ClusterError::Contended);
                 }
                 Ok(Outcome::Done(revision)) => {
-                    self.confirm(&claims, revision);
+                    self.confirm(&assignments, revision);
                     if restart.of.is_some() {
                         self.mark_in_use(&record, revision);
                     }
                     return Ok(record);
                 }
                 Ok(Outcome::Conflict { key: lost, found }) => {
-                    match self.handle_conflict(&claims, &lost, found.as_ref()).await {
+                    match self.handle_conflict(&assignments, &lost, found.as_ref()).await {
                         // The job that had the address has just exited, so the address is back with its reservation.
                         Err(ClusterError::AddressUnavailable { .. }) if is_reserved(&lost, found.as_ref()) => continue,
                         other => other?,
@@ -154,12 +154,12 @@ impl Cluster {
                     // The addresses stay in use until `Cluster::maintain` has determined the transaction's outcome.
                     let mut state = self.state();
                     if state.unconfirmed.len() < UNCONFIRMED_MAX {
-                        state.unconfirmed.push(UnconfirmedWrite { record, claims });
+                        state.unconfirmed.push(UnconfirmedWrite { record, assignments });
                     }
                     return Err(error.into());
                 }
                 Err(error) => {
-                    self.put_back(&claims, None);
+                    self.put_back(&assignments, None);
                     return Err(error.into());
                 }
             }
@@ -167,12 +167,17 @@ impl Cluster {
         Err(ClusterError::Contended)
     }
 
-    fn record_of(&self, job: &NewJob, reservation: Option<&ReservationRecord>, claims: &[Claim]) -> Option<JobRecord> {
-        let address = claims.iter().find_map(|claim| match claim.address {
+    fn record_of(
+        &self,
+        job: &NewJob,
+        reservation: Option<&ReservationRecord>,
+        assignments: &[Assignment],
+    ) -> Option<JobRecord> {
+        let address = assignments.iter().find_map(|assignment| match assignment.address {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(_) => None,
         })?;
-        let address6 = claims.iter().find_map(|claim| match claim.address {
+        let address6 = assignments.iter().find_map(|assignment| match assignment.address {
             IpAddr::V6(address) => Some(address),
             IpAddr::V4(_) => None,
         });
@@ -190,8 +195,11 @@ impl Cluster {
     }
 
     /// Claims one address of each family.
-    async fn claims(&self, wanted: &AddressChoice) -> Result<(Option<ReservationRecord>, Vec<Claim>), ClusterError> {
-        let (reservation, claims) = match wanted {
+    async fn assignments(
+        &self,
+        wanted: &AddressChoice,
+    ) -> Result<(Option<ReservationRecord>, Vec<Assignment>), ClusterError> {
+        let (reservation, assignments) = match wanted {
             AddressChoice::Any => (None, Vec::new()),
             AddressChoice::Reservation(name) => self.claims_of_reservation(name).await?,
             AddressChoice::Address(address) => {
@@ -199,37 +207,37 @@ impl Cluster {
                 match self.store.get(&key).await? {
                     Some(found) => match decode(&key, &found.value)? {
                         AddressRecord::Reserved { name } => self.claims_of_reservation(&name).await?,
-                        _ => (None, vec![self.claim_address(*address).await?]),
+                        _ => (None, vec![self.pick_address(*address).await?]),
                     },
-                    None => (None, vec![self.claim_address(*address).await?]),
+                    None => (None, vec![self.pick_address(*address).await?]),
                 }
             }
         };
-        Ok((reservation, self.complete(claims).await?))
+        Ok((reservation, self.complete(assignments).await?))
     }
 
-    /// Adds a claim for each address family that `claims` lacks.
-    pub(super) async fn complete(&self, mut claims: Vec<Claim>) -> Result<Vec<Claim>, ClusterError> {
+    /// Adds an assignment for each address family that `assignments` lacks.
+    pub(super) async fn complete(&self, mut assignments: Vec<Assignment>) -> Result<Vec<Assignment>, ClusterError> {
         let families: Vec<_> = self.record().families().collect();
         for family in families {
-            if !claims.iter().any(|claim| Family::of(claim.address) == family) {
-                match self.claim_any(family).await {
-                    Ok(claim) => claims.push(claim),
+            if !assignments.iter().any(|assignment| Family::of(assignment.address) == family) {
+                match self.pick_any(family).await {
+                    Ok(assignment) => assignments.push(assignment),
                     Err(error) => {
-                        self.put_back(&claims, None);
+                        self.put_back(&assignments, None);
                         return Err(error);
                     }
                 }
             }
         }
-        Ok(claims)
+        Ok(assignments)
     }
 
     /// Claims the addresses of a reservation, on the condition that no job has them.
     pub(super) async fn claims_of_reservation(
         &self,
         name: &str,
-    ) -> Result<(Option<ReservationRecord>, Vec<Claim>), ClusterError> {
+    ) -> Result<(Option<ReservationRecord>, Vec<Assignment>), ClusterError> {
         check_name(name)?;
         let key = reservation_key(name);
         let Some(found) = self.store.get(&key).await? else {
@@ -237,13 +245,14 @@ impl Cluster {
         };
         let reservation: ReservationRecord = decode(&key, &found.value)?;
         let reserved = encode(&AddressRecord::Reserved { name: name.to_owned() });
-        let claim = |address: &IpAddr| Claim { address: *address, before: Expect::value(reserved.clone()), pick: None };
-        let claims = reservation.addresses.iter().map(claim).collect();
-        Ok((Some(reservation), claims))
+        let assignment =
+            |address: &IpAddr| Assignment { address: *address, before: Expect::value(reserved.clone()), pick: None };
+        let assignments = reservation.addresses.iter().map(assignment).collect();
+        Ok((Some(reservation), assignments))
     }
 
     /// Claims a specific address.
-    pub(super) async fn claim_address(&self, address: IpAddr) -> Result<Claim, ClusterError> {
+    pub(super) async fn pick_address(&self, address: IpAddr) -> Result<Assignment, ClusterError> {
         let unavailable = |why: String| Err(ClusterError::AddressUnavailable { address, why });
         if self.prefix_of(address).is_none() {
             // Another node may have just added the prefix.
@@ -260,7 +269,7 @@ impl Cluster {
             };
             let taken = self.state().allocator.take(address, self.now());
             match taken {
-                Ok(pick) => return Ok(Claim::of(pick)),
+                Ok(pick) => return Ok(Assignment::of(pick)),
                 Err(AddressState::Special) => {
                     return unavailable(format!("it has a special meaning in {}; choose another", prefix.net));
                 }
@@ -278,7 +287,7 @@ impl Cluster {
             match self.read_block(block).await? {
                 Some((stored, _)) if stored.node != self.node.name => {
                     // The node that leases the block finds the address taken when it tries to assign it.
-                    return Ok(Claim { address, before: Expect::Absent, pick: None });
+                    return Ok(Assignment { address, before: Expect::Absent, pick: None });
                 }
                 _ => self.lease(block).await?,
             }
@@ -286,36 +295,42 @@ impl Cluster {
         Err(ClusterError::Contended)
     }
 
-    /// Adds the claims to a transaction: their conditions, the addresses' new records, and leases of free blocks.
-    pub(super) fn with_claims(&self, mut transaction: Transaction, claims: &[Claim], record: &[u8]) -> Transaction {
+    /// Adds the assignments to a transaction: their conditions, the addresses' new records, and leases of free blocks.
+    pub(super) fn with_assignments(
+        &self,
+        mut transaction: Transaction,
+        assignments: &[Assignment],
+        record: &[u8],
+    ) -> Transaction {
         let (identity, is_in_prefixes) = {
             let state = self.state();
-            let has =
-                |claim: &Claim| state.record.as_ref().is_some_and(|(it, _)| it.prefix_of(claim.address).is_some());
-            (state.identity.clone(), claims.iter().all(has))
+            let has = |assignment: &Assignment| {
+                state.record.as_ref().is_some_and(|(it, _)| it.prefix_of(assignment.address).is_some())
+            };
+            (state.identity.clone(), assignments.iter().all(has))
         };
         // An address that no lease covers may be assigned only while the cluster has its prefix.
-        let is_uncovered = |claim: &Claim| match &claim.pick {
+        let is_uncovered = |assignment: &Assignment| match &assignment.pick {
             Some(pick) => pick.lease.is_none(),
-            None => claim.before == Expect::Absent,
+            None => assignment.before == Expect::Absent,
         };
-        if claims.iter().any(is_uncovered) {
-            // If the removal of a prefix became known after the claim, the transaction must fail.
+        if assignments.iter().any(is_uncovered) {
+            // If the removal of a prefix became known after the assignment, the transaction must fail.
             let expected = if is_in_prefixes { Expect::value(identity) } else { Expect::Absent };
             transaction = transaction.expect(CLUSTER_KEY, expected);
         }
-        for claim in claims {
+        for assignment in assignments {
             // The block comes first: if its lease was lost, the new holder may have assigned the address as well, and
             // the conflict should then report the block.
-            if let Some(pick) = &claim.pick {
+            if let Some(pick) = &assignment.pick {
                 let block = block_key(pick.block);
                 transaction = match pick.lease {
                     Some(lease) => transaction.expect(block, Expect::Revision(lease)),
                     None => transaction.expect(&block, Expect::Absent).put(&block, encode(&self.lease_of(pick.block))),
                 };
             }
-            let key = address_key(claim.address);
-            transaction = transaction.expect(&key, claim.before.clone()).put(&key, record.to_vec());
+            let key = address_key(assignment.address);
+            transaction = transaction.expect(&key, assignment.before.clone()).put(&key, record.to_vec());
         }
         transaction
     }
@@ -324,13 +339,13 @@ impl Cluster {
         BlockRecord { net, node: self.node.name.clone(), incarnation: self.state().incarnation }
     }
 
-    /// Notes that the claims were recorded at this revision.
-    pub(super) fn confirm(&self, claims: &[Claim], revision: Revision) {
+    /// Notes that the assignments were recorded at this revision.
+    pub(super) fn confirm(&self, assignments: &[Assignment], revision: Revision) {
         let mut state = self.state();
-        for claim in claims {
-            match &claim.pick {
+        for assignment in assignments {
+            match &assignment.pick {
                 Some(pick) if pick.lease.is_none() => {
-                    let held = [(claim.address, RecordedState::Held(revision))].into();
+                    let held = [(assignment.address, RecordedState::Held(revision))].into();
                     state.allocator.add_block(pick.block, revision, &held, self.now());
                     state.leased.insert(pick.block, self.node.name.clone());
                     state.races_lost = 0;
@@ -342,11 +357,13 @@ impl Cluster {
         }
     }
 
-    /// Frees the addresses of claims that were not and will not be recorded. Skips the address with the key `except`,
+    /// Frees the addresses of assignments that were not and will not be recorded. Skips the address with the key `except`,
     /// whose state the caller corrects.
-    pub(super) fn put_back(&self, claims: &[Claim], except: Option<&str>) {
+    pub(super) fn put_back(&self, assignments: &[Assignment], except: Option<&str>) {
         let mut state = self.state();
-        for pick in claims.iter().filter_map(|claim| claim.pick.as_ref()).filter(|pick| pick.lease.is_some()) {
+        for pick in
+            assignments.iter().filter_map(|assignment| assignment.pick.as_ref()).filter(|pick| pick.lease.is_some())
+        {
             if except != Some(address_key(pick.address).as_str()) {
                 state.allocator.put_back(pick);
             }
@@ -359,18 +376,18 @@ impl Cluster {
     /// If an explicitly requested address is not available, or the store fails.
     pub(super) async fn handle_conflict(
         &self,
-        claims: &[Claim],
+        assignments: &[Assignment],
         lost: &str,
         found: Option<&Versioned>,
     ) -> Result<(), ClusterError> {
-        self.put_back(claims, Some(lost));
+        self.put_back(assignments, Some(lost));
         if lost == CLUSTER_KEY {
             return self.refresh_cluster_record().await;
         }
-        for claim in claims {
-            let of_address = address_key(claim.address) == lost;
-            match &claim.pick {
-                None if of_address => return Err(self.unavailable(claim.address, lost, found)?),
+        for assignment in assignments {
+            let of_address = address_key(assignment.address) == lost;
+            match &assignment.pick {
+                None if of_address => return Err(self.unavailable(assignment.address, lost, found)?),
                 Some(pick) if block_key(pick.block) == lost => {
                     self.update_lease(pick.block, found).await?;
                     if pick.lease.is_none() {
@@ -380,7 +397,7 @@ impl Cluster {
                 }
                 Some(pick) if of_address => {
                     let recorded = found.map(|found| recorded(lost, found)).transpose()?;
-                    self.state().allocator.correct(claim.address, recorded, self.now());
+                    self.state().allocator.correct(assignment.address, recorded, self.now());
                     // The cached state of this block was stale.
                     if pick.lease.is_none() {
                         self.lease(pick.block).await?;
@@ -441,7 +458,7 @@ impl Cluster {
     /// [`ClusterError::Directory`]; the next call retries the remaining ones.
     pub(super) async fn resolve_unconfirmed(&self) -> Result<(), ClusterError> {
         loop {
-            let Some(UnconfirmedWrite { record, claims }) = self.state().unconfirmed.last().cloned() else {
+            let Some(UnconfirmedWrite { record, assignments }) = self.state().unconfirmed.last().cloned() else {
                 return Ok(());
             };
             let id = record.id.clone();
@@ -449,11 +466,13 @@ impl Cluster {
             let quarantined = encode(&AddressRecord::Resting { last: Some(record.id.clone()) });
             let mut fence = Transaction::default().expect(job_key(&record.id), Expect::Absent);
             // Reserved addresses are fenced by incrementing the reservation's generation instead.
-            let is_reserved = |claim: &&Claim| record.reservation.is_some() && matches!(claim.before, Expect::Value(_));
-            let fenced: Vec<_> = claims.iter().filter(|claim| !is_reserved(claim)).collect();
-            for claim in &fenced {
-                let key = address_key(claim.address);
-                fence = fence.expect(&key, claim.before.clone()).put(&key, quarantined.clone());
+            let is_reserved = |assignment: &&Assignment| {
+                record.reservation.is_some() && matches!(assignment.before, Expect::Value(_))
+            };
+            let fenced: Vec<_> = assignments.iter().filter(|assignment| !is_reserved(assignment)).collect();
+            for assignment in &fenced {
+                let key = address_key(assignment.address);
+                fence = fence.expect(&key, assignment.before.clone()).put(&key, quarantined.clone());
             }
             if let Some(name) = &record.reservation {
                 let key = reservation_key(name);
@@ -468,15 +487,15 @@ impl Cluster {
             match self.store.transact(&fence).await? {
                 Outcome::Done(revision) => {
                     let mut state = self.state();
-                    for claim in &fenced {
-                        if let Some(pick) = &claim.pick {
+                    for assignment in &fenced {
+                        if let Some(pick) = &assignment.pick {
                             state.allocator.confirm(pick, revision.saturating_sub(1));
                         }
-                        state.allocator.quarantine(claim.address, revision, self.now());
+                        state.allocator.quarantine(assignment.address, revision, self.now());
                     }
                 }
                 Outcome::Conflict { key, .. } if key == job_key(&record.id) => {
-                    self.confirm(&claims, 0);
+                    self.confirm(&assignments, 0);
                     self.release(&record).await?;
                 }
                 Outcome::Conflict { key, .. }
@@ -487,10 +506,12 @@ impl Cluster {
                 Outcome::Conflict { key, found } => {
                     // Another transaction changed one of the addresses, so the old transaction fails anyway.
                     let found = found.map(|found| recorded(&key, &found)).transpose()?;
-                    self.put_back(&claims, Some(&key));
-                    for claim in claims.iter().filter(|claim| claim.pick.is_some() && address_key(claim.address) == key)
+                    self.put_back(&assignments, Some(&key));
+                    for assignment in assignments
+                        .iter()
+                        .filter(|assignment| assignment.pick.is_some() && address_key(assignment.address) == key)
                     {
-                        self.state().allocator.correct(claim.address, found, self.now());
+                        self.state().allocator.correct(assignment.address, found, self.now());
                     }
                 }
             }

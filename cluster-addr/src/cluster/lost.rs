@@ -1,6 +1,6 @@
 //! Records of jobs that were lost with their nodes, kept for listings and so that other nodes can restart the jobs.
 
-use super::{Cluster, ClusterError, claim::Claim};
+use super::{Cluster, ClusterError, assignment::Assignment};
 use crate::{
     allocator::RecordedState,
     records::{
@@ -86,37 +86,37 @@ impl Cluster {
 
     /// Claims the addresses of a lost job, substituting others for any that have been reassigned. As with a
     /// reservation, the quarantine is skipped, because the same service returns.
-    pub(super) async fn claims_of_lost(
+    pub(super) async fn assignments_of_lost(
         &self,
         lost: &LostJob,
-    ) -> Result<(Option<ReservationRecord>, Vec<Claim>), ClusterError> {
+    ) -> Result<(Option<ReservationRecord>, Vec<Assignment>), ClusterError> {
         if let Some(name) = &lost.job.reservation {
             match self.claims_of_reservation(name).await {
                 Err(ClusterError::NoReservation(_)) => {}
-                Ok((reservation, claims)) => return Ok((reservation, self.complete(claims).await?)),
+                Ok((reservation, assignments)) => return Ok((reservation, self.complete(assignments).await?)),
                 Err(error) => return Err(error),
             }
         }
         let quarantined = encode(&AddressRecord::Resting { last: Some(lost.job.id.clone()) });
-        let mut claims = Vec::new();
+        let mut assignments = Vec::new();
         for address in lost.job.addresses() {
             let found = self.store.get(&address_key(address)).await?;
             if found.as_ref().is_some_and(|found| found.value == quarantined) {
-                claims.push(Claim { address, before: Expect::value(quarantined.clone()), pick: None });
+                assignments.push(Assignment { address, before: Expect::value(quarantined.clone()), pick: None });
                 continue;
             }
-            match self.claim_address(address).await {
+            match self.pick_address(address).await {
                 // The address is in another node's block, and has been reassigned or reserved.
-                Ok(claim) if claim.pick.is_none() && found.is_some() => {}
-                Ok(claim) => claims.push(claim),
+                Ok(assignment) if assignment.pick.is_none() && found.is_some() => {}
+                Ok(assignment) => assignments.push(assignment),
                 Err(ClusterError::AddressUnavailable { .. }) => {}
                 Err(error) => {
-                    self.put_back(&claims, None);
+                    self.put_back(&assignments, None);
                     return Err(error);
                 }
             }
         }
-        Ok((None, self.complete(claims).await?))
+        Ok((None, self.complete(assignments).await?))
     }
 
     /// Marks a job's addresses as in use since `revision`, if they are in this node's blocks.

@@ -9,7 +9,7 @@ use crate::store::{Expect, Outcome, Revision, Transaction, Watch};
 
 /// The result of [`Cluster::claim_name`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Claim {
+pub enum NameBinding {
     /// The name belongs to the key.
     Granted,
     /// The name belongs to another key.
@@ -77,12 +77,12 @@ impl Cluster {
     ///
     /// # Errors
     /// [`ClusterError::BadName`], [`ClusterError::Directory`], [`ClusterError::Contended`].
-    pub async fn claim_name(&self, node: &str, key: &str, replace: Option<u64>) -> Result<Claim, ClusterError> {
+    pub async fn claim_name(&self, node: &str, key: &str, replace: Option<u64>) -> Result<NameBinding, ClusterError> {
         super::check_name(node)?;
         let (record, expelled) = (public_key_key(node), expulsion_key(key));
         for _ in 0..RACES_MAX {
             if let Some(found) = self.store.get(&expelled).await? {
-                return Ok(Claim::Expelled(decode(&expelled, &found.value)?));
+                return Ok(NameBinding::Expelled(decode(&expelled, &found.value)?));
             }
             let found = self.store.get(&record).await?;
             let claim = Transaction::default().expect(&expelled, Expect::Absent).put(&record, encode(&key));
@@ -91,7 +91,7 @@ impl Cluster {
                 Some(found) => {
                     let holder: String = decode(&record, &found.value)?;
                     let Some(since_ms) = replace.filter(|_| holder != key) else {
-                        return Ok(if holder == key { Claim::Granted } else { Claim::Taken });
+                        return Ok(if holder == key { NameBinding::Granted } else { NameBinding::Taken });
                     };
                     let had_authority = self.store.get(&ca_holder_key(node)).await?.is_some();
                     let gone = Expulsion { node: node.to_owned(), since_ms, had_authority };
@@ -99,7 +99,7 @@ impl Cluster {
                 }
             };
             if let Outcome::Done(_) = self.store.transact(&claim).await? {
-                return Ok(Claim::Granted);
+                return Ok(NameBinding::Granted);
             }
         }
         Err(ClusterError::Contended)

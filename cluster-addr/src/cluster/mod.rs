@@ -9,14 +9,14 @@
 //! | modules | contents |
 //! | --- | --- |
 //! | `jobs`, `amend`, `lost`, `restore`, `companion` | creating, changing, transferring, releasing and recovering jobs |
-//! | `blocks`, `claim`, `reservations`, `prefix_removal` | prefixes, block leases and addresses |
+//! | `blocks`, `assignment`, `reservations`, `prefix_removal` | prefixes, block leases and addresses |
 //! | `drain`, `membership`, `entry` | nodes, their keys, and the entry link |
 //! | `volumes` | volume records |
 //! | `snapshot` | consistency checks of the whole store |
 
 mod amend;
+mod assignment;
 mod blocks;
-mod claim;
 mod companion;
 mod drain;
 mod entry;
@@ -50,7 +50,7 @@ pub use blocks::NodeRemoval;
 pub use companion::{Companion, JobChange};
 pub use jobs::{AddressChoice, NewJob, Transfer};
 pub use lost::RestartSpec;
-pub use membership::Claim;
+pub use membership::NameBinding;
 pub use restore::RestoreOutcome;
 pub use snapshot::{Finding, Snapshot, UsedAddress};
 

@@ -33,42 +33,42 @@ impl Cluster {
         }
         for _ in 0..RACES_MAX {
             let families: Vec<_> = self.record().families().collect();
-            let mut claims = Vec::new();
+            let mut assignments = Vec::new();
             let claimed = async {
                 for address in wanted {
-                    claims.push(self.claim_address(*address).await?);
+                    assignments.push(self.pick_address(*address).await?);
                 }
                 for family in &families {
                     if !wanted.iter().any(|address| Family::of(*address) == *family) {
-                        claims.push(self.claim_any(*family).await?);
+                        assignments.push(self.pick_any(*family).await?);
                     }
                 }
                 Ok(())
             };
             if let Err(error) = claimed.await {
-                self.put_back(&claims, None);
+                self.put_back(&assignments, None);
                 return Err(error);
             }
-            let addresses = claims.iter().map(|claim| claim.address).collect();
+            let addresses = assignments.iter().map(|assignment| assignment.address).collect();
             let record = ReservationRecord { name: name.to_owned(), addresses, generation: 0 };
             let key = reservation_key(name);
             let reserve = Transaction::default().expect(&key, Expect::Absent).put(&key, encode(&record));
             let reserved = encode(&AddressRecord::Reserved { name: name.to_owned() });
-            let reserve = self.with_claims(reserve, &claims, &reserved);
+            let reserve = self.with_assignments(reserve, &assignments, &reserved);
             match self.transact_with_retry(&reserve, &key, &encode(&record)).await {
                 Ok(Outcome::Done(revision)) => {
-                    self.confirm(&claims, revision);
+                    self.confirm(&assignments, revision);
                     return Ok(record);
                 }
                 Ok(Outcome::Conflict { key: lost, found }) => {
-                    self.handle_conflict(&claims, &lost, found.as_ref()).await?;
+                    self.handle_conflict(&assignments, &lost, found.as_ref()).await?;
                     if lost == key {
                         return Err(ClusterError::ReservationTaken(name.to_owned()));
                     }
                 }
                 Err(error) => {
                     // If the reservation was created after all, the addresses' records prevent their reassignment.
-                    self.put_back(&claims, None);
+                    self.put_back(&assignments, None);
                     return Err(error.into());
                 }
             }

@@ -533,11 +533,12 @@ async fn check_finds_inconsistencies_and_repair_removes_leaks() {
 async fn node_name_is_bound_to_one_key_until_replaced_or_expelled() {
     let (_dir, store) = store();
     let a = create(&store, "10.77.0.0/24", "a").await;
-    assert_eq!(a.claim_name("b", "1111", None).await.expect("a response"), Claim::Granted);
-    assert_eq!(a.claim_name("b", "1111", None).await.expect("a response"), Claim::Granted, "it comes again");
-    assert_eq!(a.claim_name("b", "2222", None).await.expect("a response"), Claim::Taken);
-    assert_eq!(a.claim_name("b", "2222", Some(5)).await.expect("a response"), Claim::Granted);
-    let gone = Claim::Expelled(crate::membership::Expulsion { node: "b".into(), since_ms: 5, had_authority: false });
+    assert_eq!(a.claim_name("b", "1111", None).await.expect("a response"), NameBinding::Granted);
+    assert_eq!(a.claim_name("b", "1111", None).await.expect("a response"), NameBinding::Granted, "it comes again");
+    assert_eq!(a.claim_name("b", "2222", None).await.expect("a response"), NameBinding::Taken);
+    assert_eq!(a.claim_name("b", "2222", Some(5)).await.expect("a response"), NameBinding::Granted);
+    let gone =
+        NameBinding::Expelled(crate::membership::Expulsion { node: "b".into(), since_ms: 5, had_authority: false });
     assert_eq!(a.claim_name("b", "1111", Some(6)).await.expect("a response"), gone, "it was replaced");
     assert_matches!(a.claim_name("b/c", "3333", None).await, Err(ClusterError::BadName(_)));
 
@@ -546,7 +547,7 @@ async fn node_name_is_bound_to_one_key_until_replaced_or_expelled() {
     let (membership, _) = a.membership().await.expect("a list");
     assert_eq!(membership.expelled.keys().collect::<Vec<_>>(), ["1111", "2222"]);
     assert!(membership.keys.is_empty());
-    assert_eq!(a.claim_name("b", "3333", None).await.expect("a response"), Claim::Granted, "the name is free");
+    assert_eq!(a.claim_name("b", "3333", None).await.expect("a response"), NameBinding::Granted, "the name is free");
 }
 
 /// Simulates restoring the store from an older backup while jobs run.

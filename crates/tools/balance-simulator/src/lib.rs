@@ -91,7 +91,7 @@ pub struct Report {
     pub p99_slowdown: f64,
     /// The balancers' migrations.
     pub migrations: usize,
-    /// The claims that targets have rejected.
+    /// The requests for room that targets have rejected.
     pub rejected_claims: usize,
     /// The mean number of nodes that had a job, while jobs were arriving.
     pub mean_nodes_in_use: f64,

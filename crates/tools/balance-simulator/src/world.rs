@@ -380,20 +380,20 @@ impl World {
     }
 
     fn carry_out(&mut self, source: usize, planned: &Move) {
-        let (now, job, target) = (self.clock(), index(&planned.claim.job), index(&planned.target));
+        let (now, job, target) = (self.clock(), index(&planned.request.job), index(&planned.target));
         self.nodes[source].balancer.begin(planned);
         let outcome = if !self.is_running(target) {
             Outcome::Rejected(String::new())
         } else if planned.needs_survey {
             Outcome::Surveyed { link_bytes_per_second: LINK_BYTES_PER_SECOND, file_bytes: 0 }
-        } else if self.nodes[target].balancer.admit(now, &planned.claim).is_err() {
+        } else if self.nodes[target].balancer.admit(now, &planned.request).is_err() {
             self.report.rejected_claims += 1;
             Outcome::Rejected(String::new())
         } else {
-            self.check(job, source, target, planned.claim.motive);
-            return self.begin_migration(job, source, target, Some(planned.claim.motive));
+            self.check(job, source, target, planned.request.motive);
+            return self.begin_migration(job, source, target, Some(planned.request.motive));
         };
-        self.nodes[source].balancer.finish(now, &planned.claim.job, outcome);
+        self.nodes[source].balancer.finish(now, &planned.request.job, outcome);
     }
 
     /// Checks the balancer's promises against the simulation's own records.

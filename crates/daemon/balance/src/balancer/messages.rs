@@ -86,7 +86,7 @@ pub struct Move {
     /// The target's name.
     pub target: String,
     /// The request to the target, which names the job.
-    pub claim: Claim,
+    pub request: RoomRequest,
     /// The figures behind the motive, as a sentence.
     pub reason: String,
     /// The expected course.
@@ -97,7 +97,7 @@ pub struct Move {
 
 /// A source's request that a target make room for a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
+pub struct RoomRequest {
     /// The job's ID.
     pub job: String,
     /// The source's policy.
@@ -110,7 +110,7 @@ pub struct Claim {
     pub duration_ms: u64,
 }
 
-/// Why a target rejects a [`Claim`].
+/// Why a target rejects a [`RoomRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejection {
     /// It has no recent measurement of its load.
@@ -142,7 +142,7 @@ impl fmt::Display for Rejection {
 pub enum Outcome {
     /// The job runs on the target.
     Moved,
-    /// The target rejected the claim or didn't respond. The text is a sentence that names the target.
+    /// The target rejected the request or didn't respond. The text is a sentence that names the target.
     Rejected(String),
     /// The measurements that [`Move::needs_survey`] asked for.
     Surveyed {
@@ -175,7 +175,7 @@ pub enum Stay {
     Forbidden(String),
     /// The job has left this node recently.
     WouldReturn(String),
-    /// The target has rejected a claim, or a migration to it has failed.
+    /// The target has rejected a request for room, or a migration to it has failed.
     Rejected(String),
     /// The migration would take this long, which the gain doesn't justify yet.
     Costly(Duration),

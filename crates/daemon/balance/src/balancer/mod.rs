@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! source                                    target
-//! observe, plan, begin    -- Claim -->      admit: judges by its present load, and reserves room
+//! observe, plan, begin    -- RoomRequest -> admit: judges by its present load, and reserves room
 //! migrates the job        ----------->
 //! finish                  ----------->      release
 //! ```
@@ -32,7 +32,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub use lending::Loan;
-pub use messages::{Claim, Move, Observed, Outcome, Peer, Plan, Rejection, Rules, Stay, Surroundings};
+pub use messages::{Move, Observed, Outcome, Peer, Plan, Rejection, RoomRequest, Rules, Stay, Surroundings};
 
 use self::cost::{ASSUMED_BYTES_PER_SECOND, Limits};
 use self::lending::{OwnLoad, Presence};
@@ -49,7 +49,7 @@ pub const ARRIVALS_MAX: usize = 2;
 const LASTING_PERIODS: usize = 3;
 /// Older load information is ignored.
 const AGE_MAX: Duration = Duration::from_secs(30);
-/// How long a target is left alone after it has rejected a claim.
+/// How long a target is left alone after it has rejected a request for room.
 const REJECTION_DELAY: Duration = Duration::from_secs(2);
 /// The delays after a job's first failed migration, if the obstacle is transient and if it isn't. They double.
 const TRANSIENT_DELAY: Duration = Duration::from_secs(1);
@@ -262,8 +262,8 @@ impl Balancer {
 
     /// Counts a migration as in progress, until [`Balancer::finish`].
     pub fn begin(&mut self, planned: &Move) {
-        let (job, target) = (planned.claim.job.clone(), planned.target.clone());
-        self.transfers.push(Transfer { job, target, demand: planned.claim.proposal.job, finished: None });
+        let (job, target) = (planned.request.job.clone(), planned.target.clone());
+        self.transfers.push(Transfer { job, target, demand: planned.request.proposal.job, finished: None });
     }
 
     /// Takes the outcome of a job's migration.
@@ -309,12 +309,12 @@ impl Balancer {
         }
     }
 
-    /// Judges another node's claim by this node's present load, and reserves room for the job.
+    /// Judges another node's request by this node's present load, and reserves room for the job.
     ///
     /// # Errors
     /// Why the job is not to come.
-    pub fn admit(&mut self, now: Duration, claim: &Claim) -> Result<(), Rejection> {
-        self.reservations.retain(|reservation| reservation.job != claim.job && reservation.expires > now);
+    pub fn admit(&mut self, now: Duration, request: &RoomRequest) -> Result<(), Rejection> {
+        self.reservations.retain(|reservation| reservation.job != request.job && reservation.expires > now);
         if self.load.is_none() || now > self.now + AGE_MAX {
             return Err(Rejection::Unmeasured);
         }
@@ -324,16 +324,16 @@ impl Balancer {
         if self.reservations.iter().filter(|reservation| !reservation.has_arrived).count() >= ARRIVALS_MAX {
             return Err(Rejection::Receiving);
         }
-        let proposal = Proposal { target: self.as_target(), ..claim.proposal };
-        if !memory::has_room(&proposal.target, &proposal.job, claim.motive) {
+        let proposal = Proposal { target: self.as_target(), ..request.proposal };
+        if !memory::has_room(&proposal.target, &proposal.job, request.motive) {
             return Err(Rejection::Memory);
         }
-        if !claim.motive.is_urgent() && !claim.policy.policy().improves(&proposal, claim.motive) {
+        if !request.motive.is_urgent() && !request.policy.policy().improves(&proposal, request.motive) {
             return Err(Rejection::Load);
         }
-        let expires = now + (Duration::from_millis(claim.duration_ms) * 3).min(RESERVATION_MAX) + RESERVATION_GRACE;
+        let expires = now + (Duration::from_millis(request.duration_ms) * 3).min(RESERVATION_MAX) + RESERVATION_GRACE;
         self.reservations.push(Reservation {
-            job: claim.job.clone(),
+            job: request.job.clone(),
             demand: proposal.job,
             expires,
             has_arrived: false,

@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use super::cost::{self, Estimate};
-use super::messages::{Claim, Move, Peer, Plan, Rejection, Rules, Stay, Surroundings};
+use super::messages::{Move, Peer, Plan, Rejection, RoomRequest, Rules, Stay, Surroundings};
 use super::trail::RESIDENCE;
 use super::{AGE_MAX, Balancer, DEPARTURES_MAX, Job, memory};
 use crate::load::{Cpus, PERIOD};
@@ -126,7 +126,7 @@ impl<'a, S: Surroundings> Planner<'a, S> {
     /// The jobs that are neither leaving nor planned to.
     fn candidates(&self) -> Vec<Candidate<'a>> {
         let balancer = self.balancer;
-        let is_planned = |id: &str| self.moves.iter().any(|planned| planned.claim.job == id);
+        let is_planned = |id: &str| self.moves.iter().any(|planned| planned.request.job == id);
         let staying = balancer.jobs.iter().filter(|(id, job)| !job.is_leaving && !balancer.is_transferring(id));
         let staying = staying.filter(|(id, _)| !is_planned(id));
         staying.map(|(id, job)| Candidate { id, job, demand: balancer.demand(job) }).collect()
@@ -250,9 +250,13 @@ impl<'a, S: Surroundings> Planner<'a, S> {
             match checked.and_then(|()| self.check_cost(target.name, candidate.job, &proposal, motive)) {
                 Ok((estimate, needs_survey)) => {
                     let duration_ms = u64::try_from(estimate.duration.as_millis()).unwrap_or(u64::MAX);
-                    let claim = Claim { job: candidate.id.to_owned(), policy: name, motive, proposal, duration_ms };
+                    let request =
+                        RoomRequest { job: candidate.id.to_owned(), policy: name, motive, proposal, duration_ms };
                     let reason = self.reason(target.name, &proposal, motive);
-                    return Ok((index, Move { target: target.name.to_owned(), claim, reason, estimate, needs_survey }));
+                    return Ok((
+                        index,
+                        Move { target: target.name.to_owned(), request, reason, estimate, needs_survey },
+                    ));
                 }
                 Err(reason) => stay = stay.max(reason),
             }

@@ -91,8 +91,8 @@ impl Rig {
     }
 
     fn finish(&mut self, planned: &Move, outcome: Outcome) {
-        self.jobs.retain(|job| outcome != Outcome::Moved || job.0 != planned.claim.job);
-        self.balancer.finish(self.now, &planned.claim.job, outcome);
+        self.jobs.retain(|job| outcome != Outcome::Moved || job.0 != planned.request.job);
+        self.balancer.finish(self.now, &planned.request.job, outcome);
     }
 
     fn stays(&self) -> Vec<Stay> {
@@ -102,7 +102,7 @@ impl Rig {
 }
 
 fn names(moves: &[Move]) -> Vec<(&str, &str)> {
-    moves.iter().map(|planned| (planned.claim.job.as_str(), planned.target.as_str())).collect()
+    moves.iter().map(|planned| (planned.request.job.as_str(), planned.target.as_str())).collect()
 }
 
 #[test]
@@ -188,8 +188,8 @@ fn the_smallest_job_that_ends_a_shortage_of_memory_leaves_first() {
     rig.jobs.iter_mut().zip([70_000, 20_000, 6000, 1]).for_each(|(job, size)| job.1.memory_bytes = size * MB);
     rig.peers = vec![("b", node(0.0, 1, 90_000)), ("c", node(9.0, 9, 0))];
     let moves = rig.next(3);
-    assert_eq!((names(&moves)[0], moves[0].claim.motive), (("medium", "c"), Motive::Memory));
-    assert!(moves[1..].iter().all(|planned| planned.claim.motive != Motive::Memory));
+    assert_eq!((names(&moves)[0], moves[0].request.motive), (("medium", "c"), Motive::Memory));
+    assert!(moves[1..].iter().all(|planned| planned.request.motive != Motive::Memory));
 }
 
 #[test]
@@ -208,17 +208,17 @@ fn guests_leave_a_lent_node_while_its_owner_uses_it() {
     rig.finish(&moves[0], Outcome::Moved);
     rig.host_cpus = 0.0;
     assert_eq!(rig.next(59), []);
-    assert_eq!(rig.balancer.admit(rig.now, &moves[0].claim), Err(Rejection::Reclaimed));
+    assert_eq!(rig.balancer.admit(rig.now, &moves[0].request), Err(Rejection::Reclaimed));
     rig.observe();
-    assert_eq!(rig.balancer.admit(rig.now, &moves[0].claim), Ok(()));
+    assert_eq!(rig.balancer.admit(rig.now, &moves[0].request), Ok(()));
 }
 
 #[test]
-fn a_target_judges_claims_by_its_present_load_and_its_reservations() {
-    let claim = Rig::new(&["1", "2"], 1).next(5).remove(0).claim;
-    let other = |job: &str, motive| Claim { job: job.into(), motive, ..claim.clone() };
+fn a_target_judges_requests_by_its_present_load_and_its_reservations() {
+    let request = Rig::new(&["1", "2"], 1).next(5).remove(0).request;
+    let other = |job: &str, motive| RoomRequest { job: job.into(), motive, ..request.clone() };
     let mut target = Rig::new(&[], 0);
-    assert_eq!(target.balancer.admit(target.now, &claim), Err(Rejection::Unmeasured));
+    assert_eq!(target.balancer.admit(target.now, &request), Err(Rejection::Unmeasured));
     target.observe();
     let now = target.now;
     let admit = |target: &mut Rig, job, motive| target.balancer.admit(now, &other(job, motive));
@@ -231,5 +231,5 @@ fn a_target_judges_claims_by_its_present_load_and_its_reservations() {
     (huge.proposal.job.memory_bytes, huge.duration_ms) = (u64::MAX, u64::MAX);
     assert_eq!(target.balancer.admit(now, &huge), Err(Rejection::Memory));
     target.next(20);
-    assert_eq!(target.balancer.admit(target.now, &claim), Ok(()), "the reservation of a dead source has expired");
+    assert_eq!(target.balancer.admit(target.now, &request), Ok(()), "the reservation of a dead source has expired");
 }

@@ -54,7 +54,7 @@ impl NodeId {
 
 /// A node's report about itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Entry<R> {
+pub struct AgedReport<R> {
     /// The node.
     pub node: NodeId,
     /// The time since the node published the report.
@@ -67,7 +67,7 @@ pub struct Entry<R> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message<R> {
     /// A window of the sender's entries.
-    pub entries: Vec<Entry<R>>,
+    pub entries: Vec<AgedReport<R>>,
     /// In a request, the age of the sender's entry for each [`NodeId`], in quarters of a second. A member without an
     /// entry has the age of [`EXPIRY`], and any other node has 0.
     pub ages: Vec<u8>,
@@ -172,14 +172,14 @@ impl<R: Clone> Gossip<R> {
     }
 
     /// A node's entry, unless it has expired.
-    pub fn get(&self, now: Duration, node: NodeId) -> Option<Entry<&R>> {
+    pub fn get(&self, now: Duration, node: NodeId) -> Option<AgedReport<&R>> {
         let expires_ms = self.expires_ms.get(node.index()).filter(|expires_ms| **expires_ms > millis(now))?;
         let age_ms = age_ms(millis(now), *expires_ms);
-        Some(Entry { node, age: Duration::from_millis(age_ms), report: self.reports[node.index()].as_ref()? })
+        Some(AgedReport { node, age: Duration::from_millis(age_ms), report: self.reports[node.index()].as_ref()? })
     }
 
     /// All entries that have not expired, including this node's.
-    pub fn known(&self, now: Duration) -> impl Iterator<Item = Entry<&R>> {
+    pub fn known(&self, now: Duration) -> impl Iterator<Item = AgedReport<&R>> {
         (0..).map(NodeId).take(self.reports.len()).filter_map(move |node| self.get(now, node))
     }
 
@@ -199,7 +199,7 @@ impl<R: Clone> Gossip<R> {
 
     /// The entries of the greatest value, which `value` computes from the node and the age in milliseconds. Entries
     /// without value are left out.
-    fn window(&mut self, now: Duration, value: impl Fn(NodeId, u64) -> u64) -> Vec<Entry<R>> {
+    fn window(&mut self, now: Duration, value: impl Fn(NodeId, u64) -> u64) -> Vec<AgedReport<R>> {
         let (now_ms, salt) = (millis(now), self.random.u64(..));
         let (mut ranks, mut count) = (vec![Rank(0); self.expires_ms.len()], 0);
         // Without a branch, which would be mispredicted for every other entry.
@@ -215,14 +215,14 @@ impl<R: Clone> Gossip<R> {
             ranks.truncate(size);
         }
         let mut entries = Vec::with_capacity(ranks.len());
-        entries.extend(ranks.into_iter().filter_map(|rank| self.get(now, rank.node())).map(Entry::cloned));
+        entries.extend(ranks.into_iter().filter_map(|rank| self.get(now, rank.node())).map(AgedReport::cloned));
         entries
     }
 
-    fn merge(&mut self, now: Duration, entries: Vec<Entry<R>>, transit: Duration) {
+    fn merge(&mut self, now: Duration, entries: Vec<AgedReport<R>>, transit: Duration) {
         // Rounded so that an entry never becomes younger.
         let fresh_ms = millis(now + EXPIRY).saturating_sub(millis(transit));
-        for Entry { node, age, report } in entries.into_iter().take(ENTRIES_MAX) {
+        for AgedReport { node, age, report } in entries.into_iter().take(ENTRIES_MAX) {
             let expires_ms = fresh_ms.saturating_sub(millis(age));
             if self.is_other_member(node) && expires_ms > self.expires_ms[node.index()] {
                 self.expires_ms[node.index()] = expires_ms;
@@ -232,10 +232,10 @@ impl<R: Clone> Gossip<R> {
     }
 }
 
-impl<R: Clone> Entry<&R> {
+impl<R: Clone> AgedReport<&R> {
     /// The entry with a clone of the report.
-    pub fn cloned(self) -> Entry<R> {
-        Entry { node: self.node, age: self.age, report: self.report.clone() }
+    pub fn cloned(self) -> AgedReport<R> {
+        AgedReport { node: self.node, age: self.age, report: self.report.clone() }
     }
 }
 

@@ -120,7 +120,7 @@ fn only_younger_entries_of_other_members_are_taken() {
     assert_eq!(gossip.poll_partner(now), None);
     [1, 3].into_iter().for_each(|node| gossip.add_node(NodeId(node)));
     gossip.publish(Duration::ZERO, "own");
-    let entry = |node, age, report| Entry { node: NodeId(node), age, report };
+    let entry = |node, age, report| AgedReport { node: NodeId(node), age, report };
     let entries = vec![
         entry(0, Duration::ZERO, "forged"),
         entry(1, PERIOD * 5, "younger"),
@@ -131,7 +131,7 @@ fn only_younger_entries_of_other_members_are_taken() {
     ];
     let response = gossip.handle_request(now, Message { entries, ages: vec![u8::MAX; 5000] });
     assert_eq!(response.entries, [entry(0, PERIOD, "own")]);
-    let known = |gossip: &Gossip<&'static str>| gossip.known(now).map(Entry::cloned).collect::<Vec<_>>();
+    let known = |gossip: &Gossip<&'static str>| gossip.known(now).map(AgedReport::cloned).collect::<Vec<_>>();
     assert_eq!(known(&gossip), [entry(0, PERIOD, "own"), entry(1, PERIOD * 5 + HOP, "younger")]);
     gossip.remove_node(NodeId(1));
     gossip.add_node(NodeId(1));

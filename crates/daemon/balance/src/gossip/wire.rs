@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ENTRIES_MAX, Entry, Message, NodeId};
+use super::{AgedReport, ENTRIES_MAX, Message, NodeId};
 use crate::load::{Cpus, NodeLoad, Pressure};
 
 const HAS_LOAD: u64 = 1;
@@ -37,7 +37,7 @@ pub struct WireMessage {
 impl WireMessage {
     /// Encodes a message. `names` is indexed by [`NodeId`]; nodes without a name are left out.
     pub fn encode(message: &Message<Report>, names: &[Option<String>]) -> WireMessage {
-        let entry = |entry: &Entry<Report>| {
+        let entry = |entry: &AgedReport<Report>| {
             Some((names.get(entry.node.index())?.clone()?, super::millis(entry.age), entry.report.to_fields()))
         };
         let age = |(name, age): (&Option<String>, &u8)| {
@@ -53,7 +53,11 @@ impl WireMessage {
     /// Decodes the message. `id_of` is the inverse of `names`; unknown nodes are left out.
     pub fn decode(&self, names: &[Option<String>], id_of: impl Fn(&str) -> Option<NodeId>) -> Message<Report> {
         let entry = |(name, age_ms, fields): &(String, u64, Vec<u64>)| {
-            Some(Entry { node: id_of(name)?, age: Duration::from_millis(*age_ms), report: Report::from_fields(fields) })
+            Some(AgedReport {
+                node: id_of(name)?,
+                age: Duration::from_millis(*age_ms),
+                report: Report::from_fields(fields),
+            })
         };
         let mut ages = self.ages.as_chunks::<3>().0.iter().take(1 << 16).copied().collect::<Vec<_>>();
         ages.sort_unstable();
@@ -156,7 +160,8 @@ mod tests {
 
     #[test]
     fn unknown_nodes_are_left_out() {
-        let entry = |node| Entry { node: NodeId(node), age: Duration::from_millis(1234), report: Report::new(None, 5) };
+        let entry =
+            |node| AgedReport { node: NodeId(node), age: Duration::from_millis(1234), report: Report::new(None, 5) };
         let names = |names: &[&str]| names.iter().map(|name| Some((*name).to_owned())).collect::<Vec<_>>();
         let message = Message { entries: vec![entry(0), entry(1)], ages: vec![10, 11] };
         let wire = WireMessage::encode(&message, &names(&["a", "b"]));

@@ -8,7 +8,7 @@
 //! | a node of a cluster that is being secured | none, once |
 
 use api::{ApiError, ErrorKind, unix_ms};
-use cluster_addr::cluster::Claim;
+use cluster_addr::cluster::NameBinding;
 use cluster_addr::membership::{Membership, Security};
 use daemon_node::node::Node;
 use daemon_node::store::handle::Store;
@@ -71,9 +71,9 @@ async fn admit(node: &Node, membership: &Membership, request: &CertificateReques
     }
     let claim = cluster.claim_name(name, key, replaces.is_some().then_some(now)).await;
     match claim.map_err(|error| node.store.report_error(error))? {
-        Claim::Granted => {}
-        Claim::Taken => return Err(taken(node, name)),
-        Claim::Expelled(gone) => {
+        NameBinding::Granted => {}
+        NameBinding::Taken => return Err(taken(node, name)),
+        NameBinding::Expelled(gone) => {
             let message = format!("this machine was expelled from the cluster, as node {}", gone.node);
             return Err(ApiError::new(ErrorKind::Conflict, message)
                 .hint("to rejoin, kill its jobs, empty its state directory (/var/lib/migd), and join with a token"));

@@ -243,7 +243,7 @@ async fn dry_run(node: &Arc<BalancerContext>, setting: &BalanceSetting) -> NodeB
     let mut decisions = Vec::new();
     for planned in &plan.moves {
         let mut decision = transfer::describe(node, planned);
-        let options = driver::options(node, setting, planned.claim.motive.is_urgent());
+        let options = driver::options(node, setting, planned.request.motive.is_urgent());
         decision.error = transfer::find_obstacle(node, planned, &options).await;
         if decision.error.is_some() {
             decision.state = DecisionState::Failed;

@@ -47,7 +47,7 @@ pub async fn run(node: Arc<BalancerContext>) -> ! {
         for planned in plan(&node, &shared, &rules).moves {
             shared.balancer.begin(&planned);
             shared.in_progress += 1;
-            let options = options(&node, &setting, planned.claim.motive.is_urgent());
+            let options = options(&node, &setting, planned.request.motive.is_urgent());
             task::spawn(transfer::carry_out(Arc::clone(&node), planned, options));
         }
         if setting.mode != BalanceMode::DryRun {

@@ -23,10 +23,10 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The record of a decision that has not been carried out.
 pub fn describe(node: &Node, planned: &Move) -> BalanceDecision {
     let mut decision = BalanceDecision::default();
-    (decision.time_ms, decision.id) = (unix_ms(), planned.claim.job.clone());
+    (decision.time_ms, decision.id) = (unix_ms(), planned.request.job.clone());
     decision.job = node.jobs.get(&decision.id).map(|job| job.file.spec.name.clone()).unwrap_or_default();
     (decision.from, decision.to) = (node.name.clone(), planned.target.clone());
-    (decision.motive, decision.reason) = (Some(planned.claim.motive), planned.reason.clone());
+    (decision.motive, decision.reason) = (Some(planned.request.motive), planned.reason.clone());
     (decision.predicted_duration, decision.predicted_downtime) = (planned.estimate.duration, planned.estimate.downtime);
     decision
 }
@@ -34,9 +34,9 @@ pub fn describe(node: &Node, planned: &Move) -> BalanceDecision {
 /// Carries out a decision that the balancer has begun, and tells the balancer the outcome.
 pub async fn carry_out(node: Arc<BalancerContext>, planned: Move, mut options: MigrationOptions) {
     let reason = planned.reason.clone();
-    options.initiator = match planned.claim.motive {
+    options.initiator = match planned.request.motive {
         Motive::Eviction => Initiator::Eviction { reason },
-        _ => Initiator::Balancer { policy: planned.claim.policy.to_string(), reason },
+        _ => Initiator::Balancer { policy: planned.request.policy.to_string(), reason },
     };
     let mut decision = describe(&node, &planned);
     let outcome = match planned.needs_survey {
@@ -58,7 +58,7 @@ pub async fn carry_out(node: Arc<BalancerContext>, planned: Move, mut options: M
     if let Some(pass) = shared.pass.as_mut().filter(|_| !matches!(outcome, Outcome::Rejected(_))) {
         pass.last_active = now;
     }
-    shared.balancer.finish(now, &planned.claim.job, outcome);
+    shared.balancer.finish(now, &planned.request.job, outcome);
     shared.in_progress -= 1;
 }
 
@@ -75,7 +75,7 @@ async fn check(
     planned: &Move,
     options: &MigrationOptions,
 ) -> Result<(NodeAddress, Checked), ApiError> {
-    let job = locate::local(&node.jobs, &planned.claim.job)?;
+    let job = locate::local(&node.jobs, &planned.request.job)?;
     let target = preflight::find_target(&node.migrations, &planned.target).await?;
     let checked = preflight::check(&node.migrations, &job, &target, options).await?;
     Ok((target, checked))
@@ -106,7 +106,7 @@ async fn claim_and_migrate(
     let Some(target) = node.members.get(to) else {
         return Outcome::Rejected(format!("node {to} has left the cluster"));
     };
-    let claim = request::ClaimRoom(Box::new(planned.claim.clone()));
+    let claim = request::ClaimRoom(Box::new(planned.request.clone()));
     match node.peers.request_within(target.peer, claim, CLAIM_TIMEOUT).await {
         Ok(None) => {}
         Ok(Some(rejection)) => return Outcome::Rejected(format!("node {to} {rejection}")),
@@ -117,14 +117,14 @@ async fn claim_and_migrate(
     moving.state = DecisionState::Moving;
     node.balancer.lock().record(moving);
     let outcome = migrate(node, planned, options).await.unwrap_or_else(|error| failure_of(&error));
-    let release = request::ReleaseRoom { id: planned.claim.job.clone(), has_arrived: outcome == Outcome::Moved };
+    let release = request::ReleaseRoom { id: planned.request.job.clone(), has_arrived: outcome == Outcome::Moved };
     // If this fails, the reservation expires.
     let _ = node.peers.request_within(target.peer, release, CLAIM_TIMEOUT).await;
     outcome
 }
 
 async fn migrate(node: &Arc<BalancerContext>, planned: &Move, options: MigrationOptions) -> Result<Outcome, ApiError> {
-    let job = locate::local(&node.jobs, &planned.claim.job)?;
+    let job = locate::local(&node.jobs, &planned.request.job)?;
     let target = preflight::find_target(&node.migrations, &planned.target).await?;
     let mut events = source::depart(&node.migrations, &job, Destination::Node(target, options)).await?;
     while let Some(event) = events.recv().await {

@@ -12,7 +12,7 @@ use api::{
     NetworkRules, NodeAddress, NodeBalance, Obstacle, Recovery, Reply, RunRequest, SocketPlacement, StorageRequest,
     StorageSnapshot, StoreMigrationReport,
 };
-use balance::balancer::Claim;
+use balance::balancer::RoomRequest;
 use balance::gossip::wire::WireMessage;
 use cluster_addr::store::Revision;
 use cluster_addr::{JobId, JobRecord, VolumeRecord};
@@ -223,7 +223,7 @@ requests!(enum PeerRequest in std::convert::identity {
 
 requests!(enum BalancerRequest in PeerRequest::Balancer {
     /// Reserves room for a job, or responds with the reason why not.
-    ClaimRoom as "claim" (claim: Box<Claim>) -> Option<String>,
+    ClaimRoom as "claim" (claim: Box<RoomRequest>) -> Option<String>,
     ReleaseRoom as "release" { id: String, has_arrived: bool } -> (),
     BalancerStatus as "status" -> NodeBalance,
     /// Responds once that node has nothing more to move under this setting.

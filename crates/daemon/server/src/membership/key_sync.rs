@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::bail;
 use api::unix_ms;
 use cluster_addr::Cluster;
-use cluster_addr::cluster::Claim;
+use cluster_addr::cluster::NameBinding;
 use cluster_addr::membership::{Membership, Security};
 use daemon_cluster::pki::{renew, tokens};
 use daemon_node::node::Node;
@@ -59,14 +59,14 @@ pub async fn register(node: &Node, cluster: &Cluster, replaces: bool) -> anyhow:
     let Some(credentials) = node.peers.trust.credentials() else { return Ok(()) };
     let key = credentials.key().to_string();
     match cluster.claim_name(&node.name, &key, replaces.then(unix_ms)).await? {
-        Claim::Granted => {}
-        Claim::Taken => bail!(
+        NameBinding::Granted => {}
+        NameBinding::Taken => bail!(
             "the name {} now belongs to a machine that replaced this one; to rejoin, kill this machine's \
              jobs, empty its state directory {}, and join with a token under another name",
             node.name,
             node.paths.root().display()
         ),
-        Claim::Expelled(_) => bail!(
+        NameBinding::Expelled(_) => bail!(
             "this node was expelled from the cluster; to rejoin, kill its jobs, empty its state directory \
              {}, and join with a token",
             node.paths.root().display()

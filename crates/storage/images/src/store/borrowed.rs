@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use super::disk::Disk;
-use super::index::Entry;
+use super::index::StoredImage;
 use crate::config::{Config, Document};
 use crate::digest::Digest;
 use crate::error::{Context, Error, Result};
@@ -46,12 +46,12 @@ pub(super) fn add(disk: &Disk, id: &Digest, layers: Vec<PathBuf>) -> Result<()> 
 }
 
 /// The image with this ID and its layers, if they still exist. It sets no defaults for its containers.
-pub(super) fn get(disk: &Disk, id: &Digest) -> Result<Option<(Arc<Entry>, Vec<PathBuf>)>> {
+pub(super) fn get(disk: &Disk, id: &Digest) -> Result<Option<(Arc<StoredImage>, Vec<PathBuf>)>> {
     let Some(record) = disk.read_borrowed(id)?.filter(Record::is_current) else { return Ok(None) };
     let (text, config, created_ms, diff_ids) = (String::new(), Config::default(), None, Vec::new());
     let document = Arc::new(Document { id: id.clone(), text, config, created_ms, diff_ids });
     let layers = record.layers.into_iter().map(|(path, _)| path).collect();
-    Ok(Some((Arc::new(Entry { document, layers: Vec::new() }), layers)))
+    Ok(Some((Arc::new(StoredImage { document, layers: Vec::new() }), layers)))
 }
 
 fn birth(path: &Path) -> Result<Option<SystemTime>> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::index::{Entry, Index, Shared};
+use super::index::{Index, Shared, StoredImage};
 use crate::config::{Config, Document};
 use crate::digest::Digest;
 use crate::error::{Context, Result};
@@ -18,7 +18,7 @@ use crate::{layer, overlay};
 #[derive(Clone)]
 pub struct Image {
     shared: Arc<Shared>,
-    entry: Arc<Entry>,
+    entry: Arc<StoredImage>,
     borrowed_layers: Option<Vec<PathBuf>>,
 }
 
@@ -41,11 +41,11 @@ pub struct ImageInfo {
 }
 
 impl Image {
-    pub(super) fn new(shared: &Arc<Shared>, entry: Arc<Entry>) -> Image {
+    pub(super) fn new(shared: &Arc<Shared>, entry: Arc<StoredImage>) -> Image {
         Image { shared: shared.clone(), entry, borrowed_layers: None }
     }
 
-    pub(super) fn borrowed(shared: &Arc<Shared>, entry: Arc<Entry>, layers: Vec<PathBuf>) -> Image {
+    pub(super) fn borrowed(shared: &Arc<Shared>, entry: Arc<StoredImage>, layers: Vec<PathBuf>) -> Image {
         Image { borrowed_layers: Some(layers), ..Image::new(shared, entry) }
     }
 
@@ -121,7 +121,7 @@ impl fmt::Debug for Image {
 }
 
 impl ImageInfo {
-    pub(super) fn new(entry: &Entry, index: &Index) -> ImageInfo {
+    pub(super) fn new(entry: &StoredImage, index: &Index) -> ImageInfo {
         ImageInfo {
             jobs: Vec::new(),
             id: entry.document.id.clone(),

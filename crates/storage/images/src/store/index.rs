@@ -1,6 +1,6 @@
 //! The store's content in memory, and the changes to it. Each change reaches the disk under the index's lock.
 //!
-//! A layer stays while an image has it or a transfer has pinned it. An image stays while its [`Entry`] is shared.
+//! A layer stays while an image has it or a transfer has pinned it. An image stays while its [`StoredImage`] is shared.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
@@ -32,12 +32,12 @@ pub(super) struct Index {
 }
 
 struct Slot {
-    entry: Arc<Entry>,
+    entry: Arc<StoredImage>,
     last_lease: u64,
 }
 
 /// A stored image.
-pub(super) struct Entry {
+pub(super) struct StoredImage {
     pub document: Arc<Document>,
     /// Chain IDs and records, bottom first.
     pub layers: Vec<(Digest, LayerRecord)>,
@@ -108,7 +108,7 @@ impl Shared {
 }
 
 impl Index {
-    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = &StoredImage> {
         self.images.values().map(|slot| &*slot.entry)
     }
 
@@ -152,7 +152,7 @@ impl Index {
         }
     }
 
-    pub(super) fn lease(&mut self, id: &Digest) -> Option<Arc<Entry>> {
+    pub(super) fn lease(&mut self, id: &Digest) -> Option<Arc<StoredImage>> {
         let slot = self.images.get_mut(id)?;
         self.leases += 1;
         slot.last_lease = self.leases;
@@ -187,7 +187,7 @@ impl Index {
         document: Arc<Document>,
         staged: &[Staged],
         naming: &Naming,
-    ) -> Result<Arc<Entry>> {
+    ) -> Result<Arc<StoredImage>> {
         let id = document.id.clone();
         for layer in staged {
             if !self.layers.contains_key(&layer.chain_id) {
@@ -244,7 +244,8 @@ impl Index {
     fn insert(&mut self, document: Arc<Document>) -> bool {
         let layers = document.chain_ids().into_iter().map(|id| self.layers.get(&id).map(|record| (id, record.clone())));
         let Some(layers) = layers.collect() else { return false };
-        self.images.insert(document.id.clone(), Slot { entry: Arc::new(Entry { document, layers }), last_lease: 0 });
+        self.images
+            .insert(document.id.clone(), Slot { entry: Arc::new(StoredImage { document, layers }), last_lease: 0 });
         true
     }
 

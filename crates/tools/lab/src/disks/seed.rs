@@ -44,10 +44,10 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// The entries to copy from /var, parents before their children.
 pub(super) struct Seed {
     source: PathBuf,
-    entries: Vec<Entry>,
+    entries: Vec<SeedFile>,
 }
 
-struct Entry {
+struct SeedFile {
     /// Relative to /var.
     path: PathBuf,
     metadata: Metadata,
@@ -74,7 +74,7 @@ impl Seed {
     pub(super) fn of(source: &Path, shared: &[PathBuf]) -> Seed {
         let mut seed = Seed { source: source.to_owned(), entries: Vec::new() };
         let is_parent =
-            |entry: &Entry| entry.metadata.is_dir() && PARENTS.iter().any(|name| entry.path == Path::new(name));
+            |entry: &SeedFile| entry.metadata.is_dir() && PARENTS.iter().any(|name| entry.path == Path::new(name));
         let mut tops: Vec<_> = seed.children(Path::new("")).take(UNIT_MAX.entries).collect();
         let parents = tops.iter().filter(|entry| is_parent(entry));
         let below: Vec<_> = parents.flat_map(|parent| seed.children(&parent.path).take(UNIT_MAX.entries)).collect();
@@ -132,7 +132,7 @@ impl Seed {
     }
 
     /// Lists a unit's entries, unless it exceeds the size limit or spans several file systems.
-    fn unit(&self, top: &Entry) -> Option<(Size, Vec<Entry>)> {
+    fn unit(&self, top: &SeedFile) -> Option<(Size, Vec<SeedFile>)> {
         let (mut size, mut entries) = (Size::default(), Vec::new());
         let mut directories = vec![top.path.clone()];
         while let Some(directory) = directories.pop() {
@@ -149,7 +149,7 @@ impl Seed {
     }
 
     /// The entries of a directory that a new machine would have.
-    fn children(&self, directory: &Path) -> impl Iterator<Item = Entry> + use<> {
+    fn children(&self, directory: &Path) -> impl Iterator<Item = SeedFile> + use<> {
         let has_files = !WITHOUT_FILES.iter().any(|name| directory.starts_with(name));
         let listed = fs::read_dir(self.source.join(directory)).into_iter().flatten().flatten();
         let directory = directory.to_owned();
@@ -159,12 +159,12 @@ impl Seed {
             let is_runtime = kind.is_socket() || path.extension().is_some_and(|extension| extension == "pid");
             let is_wanted = kind.is_dir() || (has_files && !is_runtime);
             (is_wanted && path != *"run" && path != *"lock").then_some(())?;
-            Some(Entry { path, metadata: found.metadata().ok()? })
+            Some(SeedFile { path, metadata: found.metadata().ok()? })
         })
     }
 }
 
-fn size_of(entry: &Entry) -> Size {
+fn size_of(entry: &SeedFile) -> Size {
     Size { bytes: if entry.metadata.is_file() { entry.metadata.len() } else { 0 }, entries: 1 }
 }
 
