@@ -252,8 +252,8 @@ pub struct DrainMark {
     pub until_boot: Option<String>,
 }
 
-/// The full record of a node: its [`NodeRecord`] and its drain mark. This is a separate type, because adding a field to
-/// [`NodeRecord`] would break the programs that construct one.
+/// The full record of a node: its [`NodeRecord`] and its drain mark. A node supplies the former whenever
+/// it registers, whereas only the store knows the mark.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MarkedNode {
     /// See [`NodeRecord::name`].
@@ -262,8 +262,7 @@ pub struct MarkedNode {
     pub peer: SocketAddr,
     /// See [`NodeRecord::hops`].
     pub hops: Vec<IpAddr>,
-    /// The drain mark, if the node is drained. A daemon of release 0.1.0 doesn't know this field: at startup it drops
-    /// its own node's mark, but leaves those of other nodes.
+    /// The drain mark, if the node is drained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drained: Option<DrainMark>,
 }

@@ -1,14 +1,26 @@
 //! Picks the addresses for new jobs.
 //!
-//! A node leases some blocks of each prefix and picks addresses from them without a request to the store. A released
-//! address is quarantined for longer than twice the maximum segment lifetime (RFC 9293 section 3.4.1, MSL = 2 minutes),
-//! so that no old segment reaches its next user. The quarantine is measured on this node's monotonic clock, from when
-//! the node learned of the release: a restart can only lengthen it, and the wall clock doesn't affect it.
+//! No two jobs may have the same address, but starting a job should take only one request to the store. So each node
+//! leases some blocks of each prefix, and picks addresses from them locally.
 //!
-//! The allocator's state is only a cache. A pick becomes valid with the transaction that records it, which requires
-//! that this node still leases the block ([`Pick::lease`]) and that the address's record is as expected
-//! ([`Pick::leftover`]). The state therefore need not survive a crash: an address that was picked but not recorded was
-//! never used, and a recorded one is found in the store.
+//! # A pick is a guess
+//!
+//! A lease alone doesn't prevent duplicates. Suppose that node A is cut off, an operator releases its blocks, and node B
+//! leases one and assigns 10.77.0.5. When A returns, its allocator still lists that address as free. Leases that expire
+//! would need bounds on clocks and on the delay of A's requests.
+//!
+//! Instead, the allocator's state is only a cache. A pick becomes valid with the transaction that records it, which
+//! requires that this node still leases the block ([`Pick::lease`]) and that the address's record is as expected
+//! ([`Pick::leftover`]). A's transaction fails, and the conflict corrects its cache. The state therefore need not
+//! survive a crash: an address that was picked but not recorded was never used, and a recorded one is in the store.
+//!
+//! # Quarantine
+//!
+//! The clients of a job that has exited may still retransmit, and a new job at its address would receive their
+//! segments. So a released address is quarantined for longer than twice the maximum segment lifetime (RFC 9293 section
+//! 3.4.1, MSL = 2 minutes). Its record has no time of release, because a node whose clock is five minutes ahead would
+//! reuse the address at once. The lease holder measures the quarantine on its monotonic clock, from when it learned of
+//! the release. A restart or a new holder can only lengthen it.
 //!
 //! The allocator does no I/O and reads no clock: `now` is the monotonic time since any fixed moment.
 

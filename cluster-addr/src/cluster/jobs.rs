@@ -1,4 +1,31 @@
 //! Creates jobs, changes their owners and releases them.
+//!
+//! Each of these is one transaction. The difficulty is a transaction without a response ([`StoreError::Unknown`]): it may
+//! have been applied, or may still be on its way. Reading the store doesn't settle that, since the transaction can arrive
+//! right after the read. Only a *fence* does: a write that falsifies one of the old transaction's conditions. The store
+//! orders the two, so at most one of them succeeds.
+//!
+//! # An unconfirmed creation
+//!
+//! Suppose that the creation of a job at 10.77.0.5 times out, and its caller reports a failure. If the node forgot the
+//! attempt, a late transaction would leave the record of a job that never runs, and that holds its name and address
+//! permanently. So the address stays in use, and [`Cluster::maintain`] later tries to quarantine it, on the condition
+//! that the job has no record. If that succeeds, the creation can no longer find the address as it expects. If the job
+//! does have a record, it is released like that of a job that has exited.
+//!
+//! # An unconfirmed transfer
+//!
+//! Suppose that node B requests a job of (A, epoch 7), and then falls silent. A reads the record, still finds itself
+//! there, and resumes the job. Then B's transaction arrives, and the job runs twice. Comparing only the owner's name
+//! would have the same effect on a request that is delayed until the job has left A and returned.
+//!
+//! So a transfer names both the owner and the epoch that it replaces, and always increments the epoch. Before A resumes
+//! the job, it transfers it from (A, 7) to (A, 8). If that wins, B's transaction fails whenever it arrives. If it loses,
+//! the result names the new owner.
+//!
+//! A migrating job is paused during its transfer, so the first attempt doesn't read the record. It guesses the stored
+//! bytes from a record that the caller already has. A conflict returns the real ones, and the attempt is repeated with
+//! those as long as they have the expected owner and epoch.
 
 use std::net::IpAddr;
 

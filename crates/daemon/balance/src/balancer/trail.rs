@@ -17,7 +17,7 @@ const DEPARTURES_MAX: usize = 16;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Trail {
-    /// The node on which the job was started; `None` if the job came from a node of an older release.
+    /// The node on which the job was started; `None` if that is unknown.
     origin: Option<String>,
     /// The newest last.
     departures: Vec<Departure>,

@@ -4,9 +4,27 @@
 //! shim, on any node  ->  miggate  ->  gateway namespace: conntrack and NAT  ->  miggate  ->  uplink
 //! ```
 //!
-//! The gateway is a network namespace with one interface. The kernel's NAT thus sees both directions of each connection,
-//! wherever the job runs, and the node's firewall neither sees them nor can flush their state. A connection stays with
-//! the gateway on which it began: the job's shim sends its packets there.
+//! Masquerading by the job's node would break connections. Suppose that a job on node A connects to a database, which
+//! sees A's address, and then migrates to node B. B would translate the next segment to its own address, and the database
+//! would reset the connection. So a connection stays with the gateway on which it began: the job's shim sends its packets
+//! there, wherever the job runs.
+//!
+//! The node's own conntrack can't hold that state. It would see only part of a connection whose job has moved, and
+//! firewall managers flush its rules. The gateway is therefore a network namespace with one interface. Its NAT sees both
+//! directions of each connection, and the node's firewall neither sees them nor can flush their state.
+//!
+//! The gateway shares the node's addresses, so a program at each interface's ingress divides the packets:
+//!
+//! | packet | receiver |
+//! | --- | --- |
+//! | to a published port | the gateway |
+//! | to one of the [`TRANSLATED_PORTS`], unless a socket of the node matches | the gateway |
+//! | an ICMP error or echo reply, or a fragment without ports that isn't from another node | both |
+//! | from a job on another node to the outside, marked with a hop limit of 77 | the gateway |
+//! | any other | the node |
+//!
+//! Without the mark, the gateway would also translate a job's reply to a client that the network merely routes through
+//! this node, and the client would receive it from an address to which it has no connection.
 //!
 //! A gateway that sends [through its node](GatewaySpec::through_node) translates to its own address instead, and the node
 //! forwards and masquerades those packets like a container's.
