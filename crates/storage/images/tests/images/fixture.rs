@@ -47,7 +47,7 @@ impl Fixture {
     }
 
     pub fn source(&self, draft: &Draft, name: Option<&str>) -> Source {
-        let mut options = SourceOptions { name: name.map(String::from), ..Default::default() };
+        let options = SourceOptions { name: name.map(String::from), ..Default::default() };
         Source::open(&self.layout(draft), &options).unwrap()
     }
 

@@ -185,7 +185,7 @@ impl Tour<'_> {
         let number = self.starts.len();
         self.starts.push(Instant::now());
         let [from, to] = [number, number + 1].map(|index| NODES[index % NODES.len()]);
-        let mut options = MigrationOptions {
+        let options = MigrationOptions {
             tcp: self.alternate_engines.then_some(ENGINES[(number + 1) % ENGINES.len()]),
             ..Default::default()
         };
