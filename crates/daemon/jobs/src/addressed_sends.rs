@@ -63,6 +63,6 @@ async fn report(node: &JobContext, job: &LocalJob) {
     );
     tracing::warn!("{notice}");
     node.events.emit(Event::of_job("needs_kernel_tcp", &node.name, name, job.id()));
-    // The shim may be of an earlier release.
+    // The daemon's log and the event have the notice too.
     let _ = job.shim().add_notice(notice).await;
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    ApiError, ConstraintUpdate, ErrorKind, JobDefinition, JobUpdate, Lifecycle, LifecycleReport, LifecycleRequest,
-    Recovery, StandbyUpdate, StopOptions,
+    ApiError, ConstraintUpdate, ErrorKind, JobDefinition, JobUpdate, LifecycleReport, LifecycleRequest, Recovery,
+    StandbyUpdate, StopOptions,
 };
 use cluster_addr::JobId;
 use cluster_addr::records::IN_FILE;
@@ -15,8 +15,8 @@ use daemon_node::node::containers::Part;
 use daemon_node::node::description::StartOptions;
 use daemon_node::node::locate::{self, Located};
 use daemon_node::node::registry::{LocalJob, Phase};
-use daemon_node::obstacles::{self, too_old};
-use daemon_node::peer::{Feature, Features, request};
+use daemon_node::obstacles;
+use daemon_node::peer::request;
 use daemon_node::store::handle::Store;
 use daemon_node::store::manifests::Records;
 use daemon_node::store::restart_record;
@@ -25,22 +25,18 @@ use daemon_node::task::{self, boxed};
 use daemon_storage::containers::own_volumes;
 use daemon_storage::failed_disks;
 use lifecycle::{Durability, Intent, Operation, Request, Termination};
-use nix::libc::SIGKILL;
-use tokio::time::Instant;
 
 use crate::containers::added;
 use crate::context::JobContext;
 use crate::live_settings::{self, Setting};
 use crate::lost_owner::{self, Response};
 use crate::{
-    convert, failover, failover_options, handover, launch, query, receipts, refresh, relocate, revert, signals,
-    silent_owner, tombstones,
+    convert, failover, failover_options, handover, launch, receipts, refresh, relocate, revert, silent_owner,
+    tombstones,
 };
 
 /// How long a killed job may take to be gone. Its shim delivers the job's last data for up to 20 seconds.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval between checks whether a job has exited on a node of an earlier release.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval between checks whether another node has started a lost job.
 const REPLACEMENT_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -234,7 +230,7 @@ pub(crate) async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiEr
         return remove_here(node, &found.id).await;
     }
     let removed = async {
-        let (peer, _) = connect(node, &found).await?;
+        let peer = connect(node, &found).await?;
         Ok::<_, ApiError>(node.peers.request_without_timeout(peer, request::Remove { id: found.id.clone() }).await?)
     };
     match removed.await {
@@ -274,11 +270,12 @@ fn absent(node: &Node, id: &str) -> ApiError {
         .hint("repeat the command; `migd ps -a` shows where the job is")
 }
 
-/// The address and features of a job's node.
-async fn connect(node: &Node, job: &Located) -> Result<(std::net::SocketAddr, Features), ApiError> {
+/// Connects to a job's node, and returns its address.
+async fn connect(node: &Node, job: &Located) -> Result<std::net::SocketAddr, ApiError> {
     let connected = async {
         let peer = node.members.find(&job.node).await?.peer;
-        Ok((peer, node.peers.features(peer).await?))
+        node.peers.features(peer).await?;
+        Ok(peer)
     };
     connected.await.map_err(|error: ApiError| {
         let message = format!("job {} is on node {}: {}", job.label(), job.node, error.message);
@@ -287,34 +284,8 @@ async fn connect(node: &Node, job: &Located) -> Result<(std::net::SocketAddr, Fe
 }
 
 async fn forward(node: &Arc<JobContext>, job: Located, request: LifecycleRequest) -> Result<LifecycleReport, ApiError> {
-    let (peer, features) = connect(node, &job).await?;
-    let lack = match request {
-        LifecycleRequest::UpdateWithConstraints(..) if !features.has(Feature::Balance) => obstacles::NO_CONSTRAINTS,
-        LifecycleRequest::Recover { .. } | LifecycleRequest::Describe if !features.has(Feature::Manifests) => {
-            "doesn't support this option"
-        }
-        LifecycleRequest::Convert(_) if !features.has(Feature::FileIdentity) => "can't convert directories",
-        LifecycleRequest::Revert { .. } if !features.has(Feature::Lineage) => "can't revert volumes",
-        LifecycleRequest::Refresh | LifecycleRequest::Redirect(_) if !features.has(Feature::Settings) => {
-            "has no mounts to refresh"
-        }
-        LifecycleRequest::Relabel(_) | LifecycleRequest::Report if !features.has(Feature::Settings) => {
-            "doesn't support labels"
-        }
-        LifecycleRequest::SetNetworkPolicy(_) if !features.has(Feature::Settings) => "doesn't support network policies",
-        LifecycleRequest::AddContainer(_) | LifecycleRequest::Container(..) if !features.has(Feature::Settings) => {
-            "doesn't support several containers in one job"
-        }
-        LifecycleRequest::UpdateStandby(_) if !features.has(Feature::Standby) => obstacles::NO_STANDBY,
-        LifecycleRequest::Stop(options) if !features.has(Feature::Services) => {
-            return stop_on_older_node(node, &job, options).await;
-        }
-        _ if !features.has(Feature::Services) => "can't start or update jobs",
-        request => {
-            return Ok(node.peers.request_without_timeout(peer, request::Lifecycle { id: job.id, request }).await?);
-        }
-    };
-    Err(too_old(&job.node, lack))
+    let peer = connect(node, &job).await?;
+    Ok(node.peers.request_without_timeout(peer, request::Lifecycle { id: job.id, request }).await?)
 }
 
 /// As [`handle`], for a job that is lost or in a checkpoint file.
@@ -401,37 +372,6 @@ fn termination(job: &LocalJob, options: StopOptions) -> Termination {
     }
 }
 
-/// Stops a job with signals alone. It can't be started again.
-async fn stop_on_older_node(
-    node: &Arc<JobContext>,
-    job: &Located,
-    options: StopOptions,
-) -> Result<LifecycleReport, ApiError> {
-    let default = Lifecycle::default();
-    let (signal, timeout) = (
-        options.signal.unwrap_or(default.stop_signal),
-        options.timeout_ms.map_or(default.stop_timeout(), Duration::from_millis),
-    );
-    for (signal, timeout) in [(signal, timeout), (SIGKILL, EXIT_TIMEOUT)] {
-        // The error for a job that has exited is `Invalid`.
-        signals::kill(node, &job.id, signal)
-            .await
-            .or_else(|error| if error.kind == ErrorKind::Invalid { Ok(()) } else { Err(error) })?;
-        let begun = Instant::now();
-        loop {
-            match locate::record(&node.store, &job.id).await {
-                Err(error) if error.kind == ErrorKind::NotFound => {
-                    return Ok(LifecycleReport::new(query::inspect_located(node, job).await?.job.into()));
-                }
-                Err(error) => return Err(error),
-                Ok(_) if begun.elapsed() >= timeout => break,
-                Ok(_) => tokio::time::sleep(POLL_INTERVAL).await,
-            }
-        }
-    }
-    Err(survives(&job.label(), &job.node))
-}
-
 fn survives(job: &str, node: &str) -> ApiError {
     let seconds = EXIT_TIMEOUT.as_secs();
     ApiError::new(ErrorKind::Unavailable, format!("job {job} on node {node} has not exited {seconds} s after SIGKILL"))
@@ -459,9 +399,7 @@ async fn start(
         }
         let definition = job.handle.description().require_definition("started")?;
         let choice = match search::means_best(&node.placement, &target) {
-            true => Some(
-                launch::search(node, &definition, |_| true).await.needing(Feature::Manifests).reserve_best().await?,
-            ),
+            true => Some(launch::search(node, &definition, |_| true).await.reserve_best().await?),
             false => None,
         };
         let target = choice.as_ref().map_or(&target, |choice| &choice.name);

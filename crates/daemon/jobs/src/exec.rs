@@ -16,7 +16,7 @@ use cluster_addr::records::IN_FILE;
 use daemon_node::node::containers::{Part, qualify};
 use daemon_node::node::locate::{self, Located};
 use daemon_node::node::registry::Phase;
-use daemon_node::peer::{Feature, PeerStream, protocol, request};
+use daemon_node::peer::{PeerStream, protocol, request};
 use daemon_node::task::{self, boxed};
 use daemon_storage::containers::distribution;
 use tokio::io::AsyncWriteExt;
@@ -119,11 +119,6 @@ async fn open(node: &Arc<JobContext>, job: &Located, id: &str, request: &ExecReq
         return open_here(node, id, request, false).await;
     }
     let mut peer = node.peers.connect(node.members.find(&job.node).await?.peer).await?;
-    if !peer.welcome.features.has(Feature::Services) {
-        let message = format!("job {} is on node {}, whose release of migd has no exec or attach", job.name, job.node);
-        let hint = format!("update migd on node {}, or move the job: migd move {} {}", job.node, job.name, node.name);
-        return Err(ApiError::new(ErrorKind::Conflict, message).hint(hint));
-    }
     let ask = request::Exec { id: id.to_owned(), request: request.clone() };
     let reply = peer.request(ask).await.map_err(|error| {
         unanswered(request, format!("the connection to node {}, which has job {}, broke: {error}", job.node, job.name))
@@ -151,6 +146,7 @@ async fn open_here(
     if !matches!(job.status().phase, Phase::Running | Phase::Moving { .. }) {
         return Err(ApiError::new(ErrorKind::Unavailable, absent(name)));
     }
+    job.shim().require_supported().await?;
     let mut resolved = request.clone();
     let part = Part::of_container(Arc::clone(&job), container)?;
     let user = resolve_user(node, &part, &mut resolved).await?;
@@ -167,13 +163,6 @@ async fn open_here(
     };
     match timeout(START_TIMEOUT, exchange).await {
         Ok(Ok((Some(reply), socket))) => Result::from(reply).map(|reply| (reply, socket)),
-        // A shim also closes the connection when it exits.
-        Ok(Ok((None, _))) if job.shim().status().await.is_ok() => {
-            let message =
-                format!("job {name} on node {} has a shim of an older release, which has no exec or attach", node.name);
-            Err(ApiError::new(ErrorKind::Conflict, message)
-                .hint(format!("replace the shim: migd move {name} {}", node.name)))
-        }
         Ok(_) => Err(unanswered(request, absent(name))),
         Err(_) => {
             let message = format!("job {name} on node {} didn't respond within {START_TIMEOUT:?}", node.name);

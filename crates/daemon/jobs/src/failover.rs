@@ -13,7 +13,7 @@ use cluster_addr::{JobId, JobRecord};
 use daemon_cluster::placement::search;
 use daemon_node::node::Node;
 use daemon_node::node::description::StartOptions;
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::store::census::{self, Census};
 use daemon_node::store::handle::Store;
 use daemon_node::store::leases;
@@ -165,7 +165,7 @@ async fn tidy(node: &Node) -> Result<Vec<JobRecord>, ApiError> {
     let (store, cluster) = (&*node.store, node.store.cluster()?);
     let explain = |error| store.report_error(error);
     // In this order, each listing is at least as recent as the conclusions drawn from it need.
-    let is_complete = Census::read(store).await?.require_complete(&node.peers).await.is_ok();
+    let is_complete = Census::read(store).await?.require_complete().is_ok();
     let restarts = cluster.restarts().await.map_err(explain)?;
     let mut all = Records::list(store).await?;
     let nodes = cluster.nodes().await.map_err(explain)?;
@@ -196,7 +196,7 @@ async fn tidy(node: &Node) -> Result<Vec<JobRecord>, ApiError> {
                 records.erase()
             }
             (Some(Custody::Missing), _) if is_complete => records.erase(),
-            // The job has exited on a node of an earlier release.
+            // An earlier release has left the records of a job that has exited.
             (None, _) => records.erase(),
             _ => continue,
         };
@@ -239,7 +239,7 @@ async fn fail_over(
 /// If the store doesn't have all of it.
 pub(crate) async fn read_definition(node: &Node, job: &JobRecord) -> Result<JobDefinition, ApiError> {
     // The job may have left its node since the store's backup.
-    Census::read(&node.store).await?.require_complete(&node.peers).await?;
+    Census::read(&node.store).await?.require_complete()?;
     let stored = StoredDefinition::read(&node.store, &job.id).await?;
     stored.filter(|stored| stored.is_whole).map(|stored| stored.definition).ok_or_else(|| {
         let message = "that node had its only complete definition, because the job has no restart policy";
@@ -267,7 +267,7 @@ pub(crate) async fn replace<'a>(
         let is_allowed = |name: &str| {
             only.is_none_or(|only| name == only) && Some(name) != attempt.except && rank_of(&best, name) == rank
         };
-        let mut search = launch::search(node, &definition, is_allowed).await.needing(Feature::Manifests);
+        let mut search = launch::search(node, &definition, is_allowed).await;
         while let Some(choice) = search.reserve_next().await {
             let target = &choice.name;
             match Box::pin(start_on(node, target, definition.clone(), attempt.recovery)).await {
@@ -325,7 +325,7 @@ async fn start_on(
             .await;
     }
     let (peer, definition) = (node.members.find(target).await?.peer, Box::new(definition));
-    Ok(match is_failover && node.peers.supports(peer, Feature::FailoverChecks).await? {
+    Ok(match is_failover {
         true => node.peers.request_without_timeout(peer, request::FailOver(definition)).await?,
         false => node.peers.request_without_timeout(peer, request::Replace(definition, recovery)).await?,
     })

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, JobDefinition, JobEntry, JobView, RunRequest, StorageRequest, TcpEngine, User};
+use api::{ApiError, ErrorKind, JobDefinition, JobEntry, JobView, RunRequest, TcpEngine, User};
 use cluster_addr::JobId;
 use daemon_cluster::placement::admission;
 use daemon_cluster::placement::search::{self, Search};
@@ -12,8 +12,7 @@ use daemon_node::ids;
 use daemon_node::node::description::{Description, StartOptions};
 use daemon_node::node::registry::{Phase, Registry};
 use daemon_node::node::{Node, locate};
-use daemon_node::obstacles::{NO_CONSTRAINTS, NO_CONTAINERS, NO_KERNEL_TCP, NO_STANDBY, too_old};
-use daemon_node::peer::{Feature, Features, request};
+use daemon_node::peer::request;
 use daemon_node::store::manifests::Records;
 use daemon_node::store::restart_record;
 use daemon_node::task::boxed;
@@ -52,8 +51,7 @@ pub async fn run(node: &Arc<JobContext>, mut definition: JobDefinition) -> Resul
 
 /// A search for the nodes that may start a job, among those for which `is_allowed` holds.
 pub async fn search(node: &Arc<JobContext>, definition: &JobDefinition, is_allowed: impl Fn(&str) -> bool) -> Search {
-    let search = Search::new(&node.placement, admission::applicant(definition), false, is_allowed).await;
-    needs(definition).into_iter().fold(search, |search, (feature, _)| search.needing(feature))
+    Search::new(&node.placement, admission::applicant(definition), false, is_allowed).await
 }
 
 async fn run_on_best(node: &Arc<JobContext>, definition: JobDefinition) -> Result<JobView, ApiError> {
@@ -71,41 +69,6 @@ async fn run_on_best(node: &Arc<JobContext>, definition: JobDefinition) -> Resul
     Err(first_error.unwrap_or_else(|| search.into_error()))
 }
 
-/// The features that a job's options need, each with what an earlier release lacks.
-fn needs(definition: &JobDefinition) -> Vec<(Feature, String)> {
-    let (request, option) = (&definition.request, definition.service_option());
-    let service_option = format!("doesn't support {}", option.unwrap_or_default());
-    let docker_option = format!("doesn't support {}", definition.docker_option().unwrap_or_default());
-    let all = [
-        (definition.storage.has_images(), Feature::Images, NO_CONTAINERS),
-        (definition.tcp_engine() == TcpEngine::Kernel, Feature::KernelTcp, NO_KERNEL_TCP),
-        (definition.needs_standby_support(), Feature::Standby, NO_STANDBY),
-        (definition.docker_option().is_some(), Feature::Settings, &docker_option),
-        (request.is_restricted(), Feature::Isolation, "can't restrict jobs"),
-        (request.restart, Feature::Restart, "doesn't support --restart"),
-        (!definition.network.is_empty(), Feature::Network, "doesn't support --publish or --allow"),
-        (
-            definition.storage != StorageRequest::default(),
-            Feature::Storage,
-            "doesn't support volumes or private directories",
-        ),
-        (!definition.constraints.is_empty(), Feature::Balance, NO_CONSTRAINTS),
-        (option.is_some(), Feature::Services, &service_option),
-    ];
-    all.into_iter().filter(|(is_needed, ..)| *is_needed).map(|(_, feature, lack)| (feature, lack.to_owned())).collect()
-}
-
-/// Refuses to send a job to node `name` if its release would ignore some of the definition.
-///
-/// # Errors
-/// What that release lacks.
-pub fn refuse_if_older(name: &str, features: Features, definition: &JobDefinition) -> Result<(), ApiError> {
-    needs(definition)
-        .into_iter()
-        .find(|(feature, _)| !features.has(*feature))
-        .map_or(Ok(()), |(_, lack)| Err(too_old(name, &lack)))
-}
-
 /// As [`run`], on node `name`.
 ///
 /// # Errors
@@ -115,7 +78,6 @@ pub(crate) async fn run_on(node: &Arc<JobContext>, name: &str, definition: JobDe
         return run_here(node, definition, StartOptions::default()).await;
     }
     let peer = node.members.find(name).await?.peer;
-    refuse_if_older(name, node.peers.features(peer).await?, &definition)?;
     Ok(node.peers.request_without_timeout(peer, request::Run(Box::new(definition), None)).await?)
 }
 

@@ -12,7 +12,7 @@ use api::{ApiError, Exit, Lease, LeaseRequest};
 use daemon_node::ids;
 use daemon_node::node::handle::Status;
 use daemon_node::node::registry::{LocalJob, Phase};
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::store::leases::{Appointment, Basis};
 use daemon_node::timing::TIMING;
 use lifecycle::lease::{Holder, Promise, Term};
@@ -88,7 +88,7 @@ impl Keeper {
         }
     }
 
-    /// Takes over the last daemon's terms. This fails with the shim of an earlier release, which then gets no witness.
+    /// Takes over the last daemon's terms. If that fails, the job gets no witness.
     async fn recover(&self) -> bool {
         let Ok(lease) = self.job.shim().lease(LeaseRequest::GetLease).await else { return false };
         lease.state.is_empty() || serde_json::from_str(&lease.state).map(|holder| *self.holder() = holder).is_ok()
@@ -207,12 +207,8 @@ impl Keeper {
         let node = &self.node;
         for witness in self.candidates().into_iter().take(CANDIDATES_MAX) {
             let asked_ms = now_ms();
-            let enlisted = async {
-                node.peers.supports(witness.address, Feature::Standby).await.ok().filter(|supports| *supports)?;
-                node.peers.request(witness.address, request::Enlist { from: node.name.clone() }).await.ok()
-            };
-            let enlisted = timeout(RESPONSE_TIMEOUT, enlisted).await;
-            if let Ok(Some(term)) = enlisted {
+            let enlisted = node.peers.request(witness.address, request::Enlist { from: node.name.clone() });
+            if let Ok(Ok(term)) = timeout(RESPONSE_TIMEOUT, enlisted).await {
                 self.holder().handle_enlistment(witness.clone(), term, asked_ms);
                 return Some((witness.name, term));
             }

@@ -114,14 +114,10 @@ impl Setting {
     }
 
     async fn apply(&self, job: &LocalJob) -> Result<(), ApiError> {
-        let applied = match self {
-            _ if job.ended().is_some() => return Ok(()),
-            Setting::Limits(limits) => job.shim().set_limits(*limits).await?,
-            Setting::Policy(policy) => job.shim().set_network_policy(policy.clone()).await?,
-        };
-        applied.ok_or_else(|| {
-            ApiError::new(ErrorKind::Conflict, "its shim is of an older release, which can't change that")
-                .hint(format!("a migration starts a new shim: migd move {} NODE", job.file.spec.name))
-        })
+        match self {
+            _ if job.ended().is_some() => Ok(()),
+            Setting::Limits(limits) => job.shim().set_limits(*limits).await,
+            Setting::Policy(policy) => job.shim().set_network_policy(policy.clone()).await,
+        }
     }
 }

@@ -3,17 +3,17 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind};
+use api::ApiError;
 use daemon_node::node::registry::Registry;
 use daemon_node::node::{Node, locate};
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use host::job_log::{Cursor, Snapshot, Times};
 
 /// The times of the output from `from` on, for a job on any node.
 ///
 /// # Errors
-/// If there is no such job, or its node doesn't respond. [`ErrorKind::Invalid`] if that node's release is too old.
+/// If there is no such job, or its node doesn't respond.
 #[boxed]
 pub async fn find(node: &Arc<Node>, selector: &str, from: Cursor) -> Result<Times, ApiError> {
     let (found, id) = locate::find_part(node, selector).await?;
@@ -21,11 +21,6 @@ pub async fn find(node: &Arc<Node>, selector: &str, from: Cursor) -> Result<Time
         return local(&node.jobs, &id, from).await;
     }
     let owner = node.members.find(&found.node).await?;
-    if !node.peers.supports(owner.peer, Feature::Services).await? {
-        let (job, name) = (found.label(), found.node);
-        let message = format!("node {name} runs an older release, which can't report the times of job {job}'s output");
-        return Err(ApiError::new(ErrorKind::Invalid, message).hint(format!("update migd on node {name}")));
-    }
     Ok(node.peers.request(owner.peer, request::LogTimes { id, from }).await?)
 }
 

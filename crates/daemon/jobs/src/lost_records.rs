@@ -79,15 +79,13 @@ async fn owner_according_to(members: &Members, peers: &Peers, name: &str, id: &s
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => {}
         Err(error) => return Err(error.to_string()),
     }
-    // A job that is being received can't be inspected yet, but has a shim. Every release supports this request.
+    // A job that is being received can't be inspected yet, but has a shim.
     match peers
         .request(peer, request::Ask { id: id.to_owned(), question: serde_json::json!(ShimRequest::Sockets) })
         .await
     {
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => Ok(None),
-        Err(error @ (PeerError::Unreachable { .. } | PeerError::NotListening { .. } | PeerError::NoAnswer { .. })) => {
-            Err(error.to_string())
-        }
         Ok(_) | Err(PeerError::Api(_)) => Ok(owner(0)),
+        Err(error) => Err(error.to_string()),
     }
 }

@@ -14,7 +14,7 @@ use cluster_addr::records::IN_FILE;
 use daemon_node::node::Node;
 use daemon_node::node::locate::{self, Located};
 use daemon_node::node::registry::Phase;
-use daemon_node::peer::{Feature, PeerStream, protocol, request};
+use daemon_node::peer::{PeerStream, protocol, request};
 use daemon_node::task::{self, boxed};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
@@ -91,10 +91,6 @@ async fn connect(node: &Node, job: &Located, port: Option<u16>) -> Result<Option
         return connect_here(node, &job.id, port).await;
     }
     let mut peer = node.peers.connect(node.members.find(&job.node).await?.peer).await?;
-    if !peer.welcome.features.has(Feature::Network) {
-        let message = format!("job {} is on node {}, whose release of migd can't forward ports", job.name, job.node);
-        return Err(ApiError::new(ErrorKind::Conflict, message).hint(format!("update migd on node {}", job.node)));
-    }
     let reply = peer.request(request::PortForward { id: job.id.clone(), port }).await;
     let broken = |error| format!("the connection to node {}, which has job {}, broke: {error}", job.node, job.name);
     Result::from(reply.map_err(|error| ApiError::new(ErrorKind::Unavailable, broken(error)))?)?;
@@ -115,6 +111,7 @@ async fn connect_here(node: &Node, id: &str, port: Option<u16>) -> Result<Option
     if !matches!(job.status().phase, Phase::Running | Phase::Moving { .. }) {
         return Err(absent(name));
     }
+    job.shim().require_supported().await?;
     let exchange = async {
         let mut shim = Connection::connect(&job.paths.socket()).await?;
         shim.send(&ForwardRequest::PortForward { port }).await?;
@@ -122,13 +119,6 @@ async fn connect_here(node: &Node, id: &str, port: Option<u16>) -> Result<Option
     };
     match timeout(CONNECT_TIMEOUT, exchange).await {
         Ok(Ok((Some(reply), socket))) => Result::from(reply).map(|()| socket),
-        // A shim also closes the connection when it exits.
-        Ok(Ok((None, _))) if job.shim().status().await.is_ok() => {
-            let message =
-                format!("job {name} on node {} has a shim of an older release, which can't forward ports", node.name);
-            Err(ApiError::new(ErrorKind::Conflict, message)
-                .hint(format!("replace the shim: migd move {name} {}", node.name)))
-        }
         Ok(_) => Err(absent(name)),
         Err(_) => {
             let message = format!("job {name} accepted no connection within {} s", CONNECT_TIMEOUT.as_secs());

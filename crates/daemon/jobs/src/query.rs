@@ -1,15 +1,15 @@
 //! Forwards queries to a job's shim on any node, and collects its details.
 //!
-//! The daemon doesn't parse a query or its response. Only the client and the shim do: see [`ShimRequest`].
+//! The daemon doesn't parse a query or its response. Only the client and the shim do: see [`api::ShimRequest`].
 
 use std::sync::Arc;
 
-use api::{ApiError, JobEntry, JobInspection, JobResponse, JobStorage, Prevented, ShimRequest};
+use api::{ApiError, JobEntry, JobInspection, JobResponse, JobStorage, Prevented};
 use daemon_node::node::Node;
 use daemon_node::node::locate::{self, Located, local};
 use daemon_node::node::registry::Phase;
 use daemon_node::obstacles;
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use serde_json::Value;
 
@@ -26,9 +26,6 @@ pub async fn forward(node: &Arc<Node>, selector: &str, query: Value) -> Result<J
         local(&node.jobs, &found.id)?.shim().forward(&query).await?
     } else {
         let owner = node.members.find(&found.node).await?;
-        if query != serde_json::json!(ShimRequest::Sockets) && !node.peers.supports(owner.peer, Feature::Ask).await? {
-            return Err(obstacles::too_old(&owner.name, "doesn't support this request"));
-        }
         node.peers.request(owner.peer, request::Ask { id: found.id.clone(), question: query }).await?
     };
     Ok(JobResponse { job: found.label(), node: found.node, answer: response })

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use api::{ApiError, ErrorKind, JobDefinition, Recovery};
 use daemon_node::node::registry::{LocalJob, Phase};
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use daemon_node::timing::TIMING;
 use daemon_storage::attach::fallback;
@@ -117,7 +117,7 @@ async fn first_ready(
     is_allowed: impl Fn(&str) -> bool,
     causes: &mut Vec<ApiError>,
 ) -> Option<String> {
-    let mut search = launch::search(node, definition, &is_allowed).await.needing(Feature::Manifests);
+    let mut search = launch::search(node, definition, &is_allowed).await;
     for _ in 0..NODES_MAX {
         let Some(name) = search.plan_next(&Vec::new()).await else { break };
         match check_on(node, definition, &name).await {
@@ -133,8 +133,6 @@ async fn first_ready(
 
 async fn check_on(node: &Arc<JobContext>, definition: &JobDefinition, name: &str) -> Result<(), ApiError> {
     let target = node.members.find(name).await?;
-    if node.peers.supports(target.peer, Feature::FailoverChecks).await? {
-        node.peers.request(target.peer, request::CheckFailover(Box::new(definition.clone()))).await?;
-    }
+    node.peers.request(target.peer, request::CheckFailover(Box::new(definition.clone()))).await?;
     fallback::check_copies(&node.storage, definition, &target).await
 }

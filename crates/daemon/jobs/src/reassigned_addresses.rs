@@ -68,7 +68,6 @@ pub(crate) async fn cut_off(job: &LocalJob, reason: &str) {
             "the job's IP addresses were reassigned, so it is unreachable on this node; to stop it: migd \
              kill {id}"
         ),
-        // A shim of an earlier release doesn't know the request.
         Err(error) => tracing::error!(
             job = job.label(), reason, %error,
             "the job's IP addresses were reassigned, but it still uses them; stop it: migd kill {id}"

@@ -12,9 +12,8 @@ use daemon_node::node::description::Description;
 use daemon_node::node::files::{self, Saved};
 use daemon_node::node::registry::{LocalJob, Registry};
 use daemon_node::node::{Node, containers, locate};
-use daemon_node::obstacles::too_old;
 use daemon_node::peer::protocol::jobs::Offer;
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use daemon_storage::binds;
 use daemon_storage::containers::distribution;
@@ -113,8 +112,5 @@ pub async fn read_log(jobs: &Registry, id: &str) -> Result<Vec<ByteBuf>, ApiErro
 
 async fn ask<Q: daemon_node::peer::Request>(node: &Node, name: &str, request: Q) -> Result<Q::Response, ApiError> {
     let peer = node.members.find(name).await?.peer;
-    if !node.peers.supports(peer, Feature::Manifests).await? {
-        return Err(too_old(name, "can't move jobs that don't run"));
-    }
     Ok(node.peers.request_without_timeout(peer, request).await?)
 }

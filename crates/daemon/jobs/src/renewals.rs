@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use daemon_node::node::Node;
-use daemon_node::peer::{Feature, PeerError, request};
+use daemon_node::peer::{PeerError, request};
+use daemon_node::release::Feature;
 use daemon_node::task;
 use daemon_node::timing::TIMING;
 use lifecycle::lease::Term;

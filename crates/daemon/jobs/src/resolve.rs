@@ -12,7 +12,7 @@ use daemon_node::node::Node;
 use daemon_node::node::locate::{self, Located};
 use daemon_node::node::registry::{JobStatus, LocalJob, Phase};
 use daemon_node::peer::protocol::Begun;
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::store::handle::Store;
 use daemon_node::task::boxed;
 
@@ -35,14 +35,7 @@ pub(crate) async fn resolve(node: &Arc<Node>, job: &Located, gone: Option<String
     }
     let owner = node.members.find(&job.node).await?;
     let request = request::ResolveMove { id: job.id.clone(), gone };
-    match node.peers.features(owner.peer).await? {
-        features if features.has(Feature::Rollback) => Ok(node.peers.request(owner.peer, request).await?),
-        _ => Err(ApiError::new(
-            ErrorKind::Invalid,
-            format!("node {} runs a release that can't resolve migrations", job.node),
-        )
-        .hint("upgrade it; its jobs keep running meanwhile")),
-    }
+    Ok(node.peers.request(owner.peer, request).await?)
 }
 
 /// As [`resolve`], for a job that moves away from this node.

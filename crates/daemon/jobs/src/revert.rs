@@ -9,7 +9,7 @@ use api::{ApiError, ErrorKind};
 use cluster_addr::NodeRecord;
 use daemon_node::node::registry::LocalJob;
 use daemon_node::peer::protocol::storage::KeptCopy;
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_storage::superseded;
 use lifecycle::{Definition, Operation, Request};
 
@@ -78,10 +78,8 @@ async fn find(node: &Arc<JobContext>, job: &LocalJob) -> Result<Vec<Candidate>, 
         let holder = member.record;
         let copies = if holder.name == node.name {
             daemon_storage::revert::find(&node.storage, volumes.clone()).await?
-        } else if node.peers.supports(holder.peer, Feature::Lineage).await? {
-            node.peers.request(holder.peer, request::FindKept(volumes.clone())).await?
         } else {
-            continue;
+            node.peers.request(holder.peer, request::FindKept(volumes.clone())).await?
         };
         let mut runs = BTreeMap::<_, Vec<_>>::new();
         copies.into_iter().for_each(|copy| runs.entry(copy.run.clone()).or_default().push(copy));

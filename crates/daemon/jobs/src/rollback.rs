@@ -5,14 +5,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind};
+use api::ApiError;
 use cluster_addr::{JobRecord, Owner};
 use daemon_node::node::members::Members;
 use daemon_node::node::phase::Detail;
 use daemon_node::node::registry::{LocalJob, Phase, Registry};
 use daemon_node::node::{Node, locate};
 use daemon_node::peer::protocol::Begun;
-use daemon_node::peer::{Feature, Peers, request};
+use daemon_node::peer::{Peers, request};
 use daemon_node::task::boxed;
 use tokio::time::Instant;
 
@@ -66,10 +66,6 @@ pub fn withdraw(jobs: &Registry, id: &str, epoch: u64) -> io::Result<Begun> {
 #[boxed]
 pub async fn withdraw_at(members: &Members, peers: &Peers, at: &str, id: &str, epoch: u64) -> Result<Begun, ApiError> {
     let peer = members.find(at).await?.peer;
-    if !peers.supports(peer, Feature::Rollback).await? {
-        let message = format!("node {at} runs a release that can't roll back a migration");
-        return Err(ApiError::new(ErrorKind::Invalid, message).hint("upgrade it; its jobs keep running meanwhile"));
-    }
     Ok(peers.request(peer, request::Withdraw { id: id.to_owned(), epoch }).await?)
 }
 
@@ -110,10 +106,5 @@ pub(crate) async fn leave_to_source(node: &Arc<Node>, job: &LocalJob) -> bool {
 pub async fn query_target(members: &Members, peers: &Peers, id: &str, owner: &Owner) -> Begun {
     let request = request::HasBegun { id: id.to_owned(), epoch: owner.epoch };
     let Ok(found) = members.find(&owner.node).await else { return Begun::Unknown };
-    match peers.features(found.peer).await {
-        Ok(features) if features.has(Feature::Rollback) => {
-            peers.request(found.peer, request).await.unwrap_or(Begun::Unknown)
-        }
-        _ => Begun::Unknown,
-    }
+    peers.request(found.peer, request).await.unwrap_or(Begun::Unknown)
 }

@@ -8,8 +8,7 @@ use api::{ApiError, ErrorKind, FilePlan, HeldFile, Source, Usage};
 use daemon_node::node::containers::{qualify, statuses};
 use daemon_node::node::locate;
 use daemon_node::node::registry::LocalJob;
-use daemon_node::obstacles::{NO_CONTAINERS, too_old};
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::{self, boxed};
 use daemon_storage::paths;
 use lifecycle::Durability;
@@ -44,13 +43,6 @@ pub async fn begin(node: &Arc<JobContext>, selector: &str, options: UpgradeOptio
         begin_here(node, &found.id, options).await?
     } else {
         let peer = node.members.find(&found.node).await?.peer;
-        let features = node.peers.features(peer).await?;
-        if !features.has(Feature::Images) && options.image.is_some() {
-            return Err(too_old(&found.node, NO_CONTAINERS));
-        }
-        if !features.has(Feature::Services) {
-            return Err(too_old(&found.node, "can't upgrade or restart jobs"));
-        }
         let request = request::Upgrade { id: found.id.clone(), options: Box::new(options) };
         node.peers.request_without_timeout(peer, request).await?
     };
@@ -74,6 +66,10 @@ pub async fn begin_here(
     };
     if job.ended().is_some() {
         return impossible("doesn't run", format!("start it first: migd start {name}"));
+    }
+    // An upgrade keeps the shim.
+    if let Err(outdated) = job.shim().require_supported().await {
+        return Ok(Err(outdated.into()));
     }
     // Only a new mount repairs a volume, and an upgrade keeps the mounts.
     if !job.storage_health().failed_volumes.is_empty() {
@@ -114,16 +110,12 @@ pub async fn begin_here(
     let begun = job.shim().begin_upgrade(options).await;
     // Without a response, the shim may have begun all the same.
     if let Some(root) = root.filter(|_| !begun.as_ref().is_err_and(|error| error.kind == ErrorKind::Unavailable)) {
-        let status = begun.clone().ok().flatten();
+        let status = begun.clone().ok();
         task::spawn(containers::upgrade::clean_up(Arc::clone(owner), Arc::clone(&job), root, status));
     }
-    match begun? {
-        Some(mut status) => {
-            (status.warnings, status.hold_reason) = (warnings, hold_reason);
-            Ok(Ok(status))
-        }
-        None => impossible("has a shim of an older release", format!("migrate it once, or run: migd restart {name}")),
-    }
+    let mut status = begun?;
+    (status.warnings, status.hold_reason) = (warnings, hold_reason);
+    Ok(Ok(status))
 }
 
 /// Describes a sign that the job writes data, which a second version would write at the same time. Logs don't count.
@@ -133,7 +125,7 @@ async fn written_data(job: &LocalJob) -> Option<String> {
     if let Some(mount) = storage.mounts.iter().find(|mount| !mount.read_only && is_lasting(&mount.source)) {
         return Some(format!("it can write to its mount {:?}", mount.target));
     }
-    let Ok(Some(survey)) = job.shim().survey(FilePlan::default()).await else {
+    let Ok(survey) = job.shim().survey(FilePlan::default()).await else {
         return Some("its open files are unknown".to_owned());
     };
     if let Some(lock) = survey.locks.first() {

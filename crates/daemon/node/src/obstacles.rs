@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use api::{ApiError, ErrorKind, Finding, Obstacle};
+use api::{ApiError, Finding, Obstacle};
 use balance::placement::Violation;
 use checkpoint::Mismatch;
 use host::text::ShellWord;
@@ -24,10 +24,6 @@ pub struct Participants {
 /// Why a job can't migrate to a target.
 #[derive(Debug)]
 pub enum Reason {
-    /// The target runs a release that lacks the described feature.
-    OldTarget(&'static str),
-    /// The target runs a release that lacks this option.
-    UnknownOption(&'static str),
     /// The source of the mount at this path is no longer the file or directory that the job sees.
     MountReplaced(PathBuf),
     /// The job has a directory that must not be copied, and the target doesn't see it.
@@ -124,7 +120,6 @@ pub enum IdentityLoss {
     Unreserved,
     /// It was created after the target had set the birth times.
     CreatedLate,
-    OldTarget,
 }
 
 /// The code of [`Reason::HalfReadDirectory`], for which a migration waits.
@@ -138,16 +133,6 @@ impl Participants {
         let volume = |directory: &Path| migrate(&format!("--volume {}", ShellWord(directory)));
         let lasting = |code, message: String, remedy: String| Obstacle::new(code, message).remedy(remedy);
         let obstacle = match reason {
-            Reason::OldTarget(lack) => lasting(
-                "old_target",
-                format!("node {target} runs an older release of migd, which {lack}"),
-                format!("update migd on node {target}; its jobs keep running"),
-            ),
-            Reason::UnknownOption(option) => lasting(
-                "old_target",
-                format!("node {target} runs an older release of migd, which doesn't support {option}"),
-                format!("update migd on node {target}; its jobs keep running"),
-            ),
             Reason::MountReplaced(path) => lasting(
                 "mount_replaced",
                 format!("the source of the job's mount at {} was replaced on node {source}", path.display()),
@@ -310,7 +295,6 @@ impl Participants {
             }
             IdentityLoss::Unreserved => (format!("the job didn't get its reserved number on node {source}"), restart),
             IdentityLoss::CreatedLate => ("the file was created during the migration".to_owned(), restart),
-            IdentityLoss::OldTarget => ("that node runs an older release of migd".to_owned(), restart),
         };
         let message = format!("the job depends on the {part} of {file}, which would change on node {target}: {cause}");
         Obstacle::new("file_identity", message)
@@ -426,9 +410,6 @@ impl Participants {
     }
 }
 
-/// What a release without placement constraints lacks.
-pub const NO_CONSTRAINTS: &str = "doesn't support --require, --anti-affinity or --pin";
-
 /// The obstacle of a constraint that keeps a job from `node` or, if it is pinned, on it. A job that `exists` can be
 /// updated.
 pub fn of_violation(job: &str, node: &str, violation: &Violation, exists: bool) -> Obstacle {
@@ -484,21 +465,11 @@ pub fn reclaimed(node: &str) -> Obstacle {
         .at(node)
 }
 
-/// The feature that a release with only one TCP engine lacks.
-pub const NO_KERNEL_TCP: &str = "doesn't support --tcp kernel";
-pub const NO_STANDBY: &str = "doesn't support --standby or --failover";
-
 /// The obstacle of a node that can't run the kernel TCP engine.
 pub fn no_kernel_tcp(node: &str, cause: &str) -> Obstacle {
     Obstacle::new("no_kernel_tcp", format!("node {node} can't run jobs with --tcp kernel: {cause}"))
         .remedy("use a node that has Linux 6.9 or later with BTF, or run the job with --tcp user".to_owned())
         .at(node)
-}
-
-/// The obstacle of a node whose release would ignore some of a job's options.
-pub fn old_for_options(node: &str) -> Obstacle {
-    let message = format!("node {node} runs an older release of migd, which doesn't support all of the job's options");
-    Obstacle::new("old_target", message).remedy(format!("update migd on node {node}; its jobs keep running")).at(node)
 }
 
 /// Whether an obstacle only says that a node has no place for the job.
@@ -527,12 +498,3 @@ fn is_mount_point(path: &Path, found: &std::fs::Metadata) -> bool {
     use std::os::unix::fs::MetadataExt;
     path.parent().and_then(|parent| parent.metadata().ok()).is_some_and(|parent| parent.dev() != found.dev())
 }
-
-/// The error for a node whose release lacks something.
-pub fn too_old(node: &str, lack: &str) -> ApiError {
-    ApiError::new(ErrorKind::Unavailable, format!("node {node} runs an older release of migd, which {lack}"))
-        .hint("update migd on that node")
-}
-
-/// What a node without images lacks.
-pub const NO_CONTAINERS: &str = "can't run containers";

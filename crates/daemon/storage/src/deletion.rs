@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, CopyView, ErrorKind, Reply};
+use api::{ApiError, Reply};
 use cluster_addr::{NodeRecord, StoredVolume, VolumeRecord};
 use daemon_node::peer::protocol::storage::{Deletion, Options, Verdict};
-use daemon_node::peer::{Feature, request};
-use daemon_node::store::census::Census;
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use volumes::{Location, Selection, Storage};
 
@@ -89,29 +88,6 @@ pub async fn here(
     Ok(verdicts)
 }
 
-/// As [`here`], for a node that doesn't check whether the current copies exist. Returns the deleted copies.
-///
-/// # Errors
-/// If the store doesn't respond, or is incomplete.
-#[boxed]
-pub async fn for_earlier_release(
-    node: &Arc<StorageContext>,
-    volumes: Vec<VolumeRecord>,
-    deletion: Deletion,
-) -> Result<Vec<Reply<Option<CopyView>>>, ApiError> {
-    Census::read(&node.store).await?.require_complete(&node.peers).await?;
-    let mut deleted = Vec::new();
-    for found in survey::all(node, volumes).await {
-        let verdict = match found.has_current() || deletion == Deletion::Removed && found.record.directory().is_none() {
-            true => delete(node, found.record, deletion, Options::default()).await,
-            false => Ok(Verdict::Kept),
-        };
-        deleted.push(verdict.map(|it| if let Verdict::Deleted(copy) = it { Some(copy) } else { None }).into());
-    }
-    delete_orphaned_scratch(node).await?;
-    Ok(deleted)
-}
-
 async fn on(
     node: &Arc<StorageContext>,
     member: &NodeRecord,
@@ -122,53 +98,7 @@ async fn on(
     if member.name == node.name {
         return here(node, volumes, deletion, options).await;
     }
-    match node.peers.features(member.peer).await? {
-        features if !features.has(Feature::Storage) => Ok(Vec::new()),
-        features if !features.has(Feature::Manifests) => {
-            on_earlier_release(node, member, volumes, deletion, options).await
-        }
-        _ => {
-            let request = request::DeleteCopies(volumes, deletion, options);
-            Ok(node.peers.request_without_timeout(member.peer, request).await?)
-        }
-    }
-}
-
-/// Such a node knows no options, so it is asked only about the copies that it may delete.
-async fn on_earlier_release(
-    node: &Arc<StorageContext>,
-    member: &NodeRecord,
-    volumes: Vec<VolumeRecord>,
-    deletion: Deletion,
-    options: Options,
-) -> Result<Vec<Reply<Verdict>>, ApiError> {
-    let (mut verdicts, mut allowed) = (Vec::new(), Vec::new());
-    for (index, (volume, copy)) in volumes.iter().zip(survey::on(node, member, volumes.clone()).await?).enumerate() {
-        let is_protected = volume.directory().is_some() && !options.empties_any_directory;
-        let verdict = Result::from(copy).and_then(|copy| match copy.filter(|copy| deletion.selects(volume, copy)) {
-            None => Ok(Verdict::Kept),
-            Some(copy) if !is_protected => Ok(Verdict::Deleted(copy)),
-            Some(copy) if deletion != Deletion::Removed => Ok(Verdict::Protected(copy)),
-            Some(CopyView { node, state, .. }) => Err(ApiError::new(
-                ErrorKind::Unavailable,
-                format!("node {node} keeps its {state} copy; after updating migd on that node, run: migd volume prune"),
-            )),
-        });
-        // A removal also unmarks the directories that it keeps.
-        if matches!((&verdict, deletion), (Ok(Verdict::Deleted(_)), _) | (Ok(Verdict::Kept), Deletion::Removed)) {
-            allowed.push(index);
-        }
-        verdicts.push(Reply::from(verdict));
-    }
-    if !options.is_dry_run {
-        let volumes = allowed.iter().map(|index| volumes[*index].clone()).collect();
-        let request = request::Copies { volumes, deletion: Some(deletion) };
-        let deleted: Vec<Reply<Option<CopyView>>> = node.peers.request_without_timeout(member.peer, request).await?;
-        for (index, copy) in allowed.into_iter().zip(deleted) {
-            verdicts[index] = Result::from(copy).map(|copy| copy.map_or(Verdict::Kept, Verdict::Deleted)).into();
-        }
-    }
-    Ok(verdicts)
+    Ok(node.peers.request_without_timeout(member.peer, request::DeleteCopies(volumes, deletion, options)).await?)
 }
 
 async fn delete(

@@ -1,7 +1,6 @@
 //! The target daemon's side of a file transfer.
 
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -133,17 +132,6 @@ pub(crate) async fn conclude(node: &Node, undecided: Option<Undecided>, arriving
         tokio::task::spawn_blocking(move || copies.roll_back()).await.map_err(io::Error::other)?;
     }
     Ok(())
-}
-
-/// Serves a source of release 0.2.
-///
-/// # Errors
-/// If the stream fails.
-#[boxed]
-pub async fn take_from_earlier_release(stream: PeerStream) -> io::Result<()> {
-    let link = accept(stream).await?;
-    let taken = tokio::task::spawn_blocking(move || volumes::receive(link, Path::new("/"))).await;
-    taken.map_err(io::Error::other)?.map_err(io::Error::other)
 }
 
 /// Whether the job is certain to have stayed on its source, so that the received copies can be rolled back. Used when

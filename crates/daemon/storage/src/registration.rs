@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api::{ApiError, CopyStatus, ErrorKind, JobStorage, Reply};
+use api::{ApiError, ErrorKind, JobStorage};
 use cluster_addr::{JobId, StoredVolume, VolumeRecord};
 use daemon_node::node::Node;
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::store::census::Census;
 use daemon_node::store::handle::Store;
 use daemon_node::task::boxed;
@@ -25,7 +25,7 @@ use crate::{blocking, copies, inventory, leaving, records, survey};
 /// # Errors
 /// As [`Census::require_complete`].
 pub(crate) async fn require_complete(node: &Node) -> Result<(), ApiError> {
-    Census::read(&node.store).await?.require_complete(&node.peers).await
+    Census::read(&node.store).await?.require_complete()
 }
 
 /// Refuses this node's current copy while it [is in doubt](lifecycle::copies::VolumeCopy::is_in_doubt).
@@ -233,16 +233,8 @@ async fn is_outranked(
     awaits_rival: bool,
 ) -> Result<bool, ApiError> {
     let Ok(holder) = node.members.find(&stored.record.node).await else { return Ok(false) };
-    let theirs = async {
-        if node.peers.supports(holder.peer, Feature::Lineage).await? {
-            let request = request::RankCopy(stored.record.clone());
-            return Ok(node.peers.request_without_timeout(holder.peer, request).await?);
-        }
-        let copies = survey::on(node, &holder, vec![stored.record.clone()]).await?;
-        let copy = Result::from(copies.into_iter().next().unwrap_or(Reply::Ok(None)))?;
-        Ok::<_, ApiError>(copy.filter(|copy| copy.state == CopyStatus::Current).map(|_| Rank::MAX))
-    };
-    match theirs.await {
+    let theirs = node.peers.request_without_timeout(holder.peer, request::RankCopy(stored.record.clone()));
+    match theirs.await.map_err(ApiError::from) {
         Ok(theirs) => Ok(theirs >= Some(own)),
         Err(_) if census.awaits(&holder.name) => Ok(false),
         Err(error) if awaits_rival => Err(ApiError {

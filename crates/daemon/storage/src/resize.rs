@@ -9,10 +9,9 @@
 use std::io;
 use std::sync::Arc;
 
-use api::{ApiError, CopyStatus, ErrorKind, JobStorage, NodeAddress, Source};
+use api::{ApiError, CopyStatus, ErrorKind, JobStorage, Source};
 use cluster_addr::{StoredVolume, VolumeRecord};
-use daemon_node::obstacles::too_old;
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use host::text::ShellWord;
 use volumes::{Image, ImageSpec, Location, Storage};
@@ -26,7 +25,7 @@ pub(crate) const SIZE_MAX_BYTES: u64 = 8 << 40;
 /// Grows a volume to at least `size_bytes`, on the node that has its current copy. Returns its new record.
 ///
 /// # Errors
-/// As [`here`]; if that node doesn't respond or runs an earlier release.
+/// As [`here`]; if that node doesn't respond.
 pub(crate) async fn resize(
     node: &Arc<StorageContext>,
     volume: &VolumeRecord,
@@ -37,9 +36,6 @@ pub(crate) async fn resize(
             return here(node, &volume.id, size_bytes).await;
         }
         let peer = node.members.find(&volume.node).await?.peer;
-        if !node.peers.supports(peer, Feature::Standby).await? {
-            return Err(too_old(&volume.node, "can't resize volumes"));
-        }
         Ok(node
             .peers
             .request_without_timeout(peer, request::ResizeVolume { id: volume.id.clone(), size_bytes })
@@ -86,20 +82,12 @@ pub async fn here(node: &Arc<StorageContext>, id: &str, size_bytes: u64) -> Resu
     .await
 }
 
-/// Gives the volumes that are about to be sent to `target` the sizes of their images.
-///
-/// # Errors
-/// If one was resized and the target runs an earlier release, which would keep a smaller copy, or format one with
-/// other inode numbers.
-pub(crate) async fn for_transfer(
-    node: &Arc<StorageContext>,
-    target: &NodeAddress,
-    mut storage: JobStorage,
-) -> Result<JobStorage, ApiError> {
+/// Gives the volumes that are about to be sent to another node the sizes of their images.
+pub(crate) async fn for_transfer(node: &Arc<StorageContext>, mut storage: JobStorage) -> Result<JobStorage, ApiError> {
     if storage.volumes().all(|volume| volume.directory().is_some()) {
         return Ok(storage);
     }
-    let storage = blocking(node, move |node| {
+    blocking(node, move |node| {
         for mount in &mut storage.mounts {
             if let Source::Volume(volume) = &mut mount.source {
                 // The transfer reports an image that can't be read.
@@ -108,13 +96,7 @@ pub(crate) async fn for_transfer(
         }
         Ok(storage)
     })
-    .await?;
-    if let Some(volume) = storage.volumes().find(|volume| volume.group_inodes.is_some())
-        && !node.peers.supports(target.peer, Feature::Standby).await?
-    {
-        return Err(too_old(&target.name, &format!("can't keep a copy of the resized volume {}", volume.name())));
-    }
-    Ok(storage)
+    .await
 }
 
 const REPEAT: &str = "repeat the command when the volume's transfer has ended";

@@ -11,7 +11,8 @@ use std::time::Duration;
 use api::{ApiError, ErrorKind, HeldFile, JobStorage, NodeAddress, Obstacle};
 use daemon_node::node::registry::LocalJob;
 use daemon_node::peer::protocol::Arriving;
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
+use daemon_node::release::Feature;
 use daemon_node::task::boxed;
 use tokio::sync::OwnedRwLockReadGuard;
 use volumes::transfer::Transfer;
@@ -50,7 +51,7 @@ impl Departure {
     ) -> Result<Result<Departure, Obstacle>, ApiError> {
         let _reopened = sender::reopen(node, &job.id, target).await?;
         let gate = node.transfers.gate(&job.id, &target.name).read_owned().await;
-        let storage = super::resize::for_transfer(node, target, storage).await?;
+        let storage = super::resize::for_transfer(node, storage).await?;
         let (features, has_job) = (node.peers.features(target.peer).await?, arriving.job.is_some());
         let arriving = Arriving { volumes: storage.volumes().cloned().collect(), ..arriving };
         let (link, socket) = match connection::open(&node.peers, target, request::Storage(arriving)).await {
@@ -62,9 +63,6 @@ impl Departure {
             opened => opened?,
         };
         let mut transfer = Transfer::new(link, &node.volumes);
-        if !features.has(Feature::FileIdentity) {
-            transfer.assume_earlier_target();
-        }
         if !features.has(Feature::VerifiedCopies) {
             transfer.assume_target_of_0_5();
         }
@@ -72,7 +70,7 @@ impl Departure {
         if status.is_some_and(|status| status.node.as_ref() == Some(&target.name)) {
             transfer.allow_repairs();
         }
-        if !has_job && features.has(Feature::JournaledFetch) {
+        if !has_job {
             transfer.set_idle();
         }
         let standby = node.transfers.standby_link(&job.id).filter(|link| link.leads_to(&target.name));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::{ApiError, CopyStatus, CopyView, ErrorKind, Reply};
 use cluster_addr::{NodeRecord, VolumeRecord};
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use lifecycle::copies::{Mark, Standing, Surveyed, VolumeCopy};
 use tokio::task::JoinSet;
@@ -82,10 +82,7 @@ pub async fn on(
     if member.name == node.name {
         return Ok(here(node, volumes).await);
     }
-    if !node.peers.supports(member.peer, Feature::Storage).await? {
-        return Ok(Vec::new());
-    }
-    Ok(node.peers.request_without_timeout(member.peer, request::Copies { volumes, deletion: None }).await?)
+    Ok(node.peers.request_without_timeout(member.peer, request::Copies { volumes }).await?)
 }
 
 /// This node's copy of each volume.

@@ -6,7 +6,6 @@ use api::{ApiError, JobState};
 use cluster_addr::VolumeRecord;
 use daemon_node::node::Node;
 use daemon_node::node::locate::{self, Located};
-use daemon_node::peer::Feature;
 use daemon_node::store::census::Census;
 use daemon_node::store::manifests::Records;
 use daemon_node::task::boxed;
@@ -24,15 +23,15 @@ pub struct User {
     /// It has `ended` unless it has a claim.
     pub job: Located,
     pub is_stopped: bool,
-    /// A job that has exited on a node of an earlier release has none.
+    /// A job on a node that has not registered may have none.
     pub records: Option<Records>,
 }
 
 impl User {
     pub fn has(&self, volume: &VolumeRecord) -> bool {
         let is_last = volume.job.as_ref().is_some_and(|job| job.as_str() == self.job.id);
-        // The manifest of a job on a node of an earlier release is missing or outdated. That of a job which has just
-        // been restored still lists the volumes that the checkpoint's have replaced.
+        // The manifest of a job that has just been restored
+        // still lists the volumes that the checkpoint's have replaced.
         let current = self.records.as_ref().filter(|records| !records.awaits_manifest());
         is_last || current.is_some_and(|records| records.has_volume(&volume.id))
     }
@@ -52,13 +51,7 @@ impl Users {
         let census = Census::read(&node.store).await?;
         let mut jobs = Vec::from_iter(Records::list(&node.store).await?.into_iter().filter_map(of_records));
         jobs.sort_by_key(|user| user.job.ended);
-        let mut absent = Vec::from_iter(census.absent.into_iter().map(|absent| absent.name));
-        // A node may have returned to an earlier release since its registration.
-        for member in node.members.all().into_iter().filter(|it| it.is_alive() && it.record.name != node.name) {
-            if node.peers.features(member.record.peer).await.is_ok_and(|features| !features.has(Feature::Manifests)) {
-                absent.push(member.record.name);
-            }
-        }
+        let absent = Vec::from_iter(census.absent.into_iter().map(|absent| absent.name));
         if absent.is_empty() {
             return Ok(Users { jobs, silent: Vec::new() });
         }

@@ -18,7 +18,6 @@
 //! | [`tree`] | file access confined to a directory, without following symbolic links |
 //! | `scan`, `content`, `metadata`, `flags`, `lookup`, `by_inode` | reading trees, blocks, attributes, file flags and paths |
 //! | `mount_table`, `users`, `leases` | reading mounts, open files and leases from /proc |
-//! | `v1` | the protocol of release 0.2 |
 //!
 //! This crate doesn't depend on jobs, the cluster store or migrations. The caller decides which copy of a volume is
 //! current.
@@ -54,7 +53,6 @@ mod tracking;
 pub mod transfer;
 pub mod tree;
 mod users;
-mod v1;
 
 pub use access::{Account, Permissions};
 pub use baseline::Baseline;
@@ -74,4 +72,3 @@ pub use space::{SpaceGuard, VolumeState};
 pub use status::{FileKind, Status, Time};
 pub use storage::{Location, Storage};
 pub use users::User;
-pub use v1::{Error, Sender, Shipped, blocks, copies, is_shared, protocol, receive};

@@ -11,12 +11,8 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, Stat, Timespec, Timestamps, Uid, XattrFlags,
-};
+use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, Stat};
 use rustix::io::Errno;
-use serde::{Deserialize, Serialize};
-use serde_bytes::ByteBuf;
 
 /// The extended attribute that identifies a copy ([`crate::Mark`]). It is never copied.
 pub const MARK: &str = "trusted.migd.copy";
@@ -29,42 +25,6 @@ const PATH_MAX: usize = 4096;
 /// The limits of a path in a tree. The paths that lead to it take memory in proportion to the product of both.
 const PATH_BYTES_MAX: usize = 64 << 10;
 const DEPTH_MAX: usize = 4096;
-/// The mode bits that chmod(2) sets.
-const PERMISSION_BITS: u32 = 0o7777;
-
-/// A directory entry of any file type, with its metadata.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    /// Its path beneath the directory; empty for the directory itself.
-    pub path: ByteBuf,
-    /// Its file type.
-    pub kind: Kind,
-    /// Its permission bits.
-    pub mode: u32,
-    /// Its owner.
-    pub uid: u32,
-    /// Its group.
-    pub gid: u32,
-    /// Its mtime: seconds and nanoseconds.
-    pub modified: (i64, i64),
-    /// Extended attributes, with access control lists and capabilities among them.
-    pub attributes: Vec<(ByteBuf, ByteBuf)>,
-}
-
-/// The file type of an entry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Kind {
-    /// A regular file of this length.
-    File(u64),
-    /// A directory.
-    Directory,
-    /// A symbolic link with this target.
-    Symlink(ByteBuf),
-    /// A hard link to the file at this path.
-    Link(ByteBuf),
-    /// A pipe, a socket or a device: its type as in `st_mode`, and its number.
-    Special(u32, u64),
-}
 
 /// An open directory, beneath which all paths are resolved.
 #[derive(Debug)]
@@ -173,52 +133,6 @@ impl DirHandle {
         Ok(names)
     }
 
-    /// Describes an entry that has this status.
-    ///
-    /// # Errors
-    /// As readlink(2) and getxattr(2).
-    pub fn describe(&self, path: &[u8], status: &Stat) -> io::Result<Entry> {
-        let kind = match FileType::from_raw_mode(status.st_mode) {
-            FileType::RegularFile => Kind::File(u64::try_from(status.st_size).unwrap_or(0)),
-            FileType::Directory => Kind::Directory,
-            FileType::Symlink => {
-                let (folder, name) = self.open_parent(path)?;
-                Kind::Symlink(ByteBuf::from(rustix::fs::readlinkat(&folder, name, Vec::new())?.into_bytes()))
-            }
-            _ => Kind::Special(status.st_mode & !PERMISSION_BITS, status.st_rdev),
-        };
-        Ok(Entry {
-            path: ByteBuf::from(path),
-            kind,
-            mode: status.st_mode & PERMISSION_BITS,
-            uid: status.st_uid,
-            gid: status.st_gid,
-            modified: (status.st_mtime, i64::try_from(status.st_mtime_nsec).unwrap_or(0)),
-            attributes: self.attributes(path)?,
-        })
-    }
-
-    /// Reads the extended attributes, except the copy mark.
-    fn attributes(&self, path: &[u8]) -> io::Result<Vec<(ByteBuf, ByteBuf)>> {
-        let (folder, name) = self.open_parent(path)?;
-        let full_path = entry_path(&folder, name);
-        let mut list = vec![0; ATTRIBUTE_MAX];
-        let length = match rustix::fs::llistxattr(&full_path, &mut list[..]) {
-            Err(Errno::OPNOTSUPP) => 0,
-            length => length?,
-        };
-        let mut found = Vec::new();
-        for name in list[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty() && *name != MARK.as_bytes())
-        {
-            let mut value = vec![0; ATTRIBUTE_MAX];
-            let length = rustix::fs::lgetxattr(&full_path, name, &mut value[..])?;
-            value.truncate(length);
-            found.push((ByteBuf::from(name), ByteBuf::from(value)));
-        }
-        found.sort();
-        Ok(found)
-    }
-
     /// One extended attribute; `None` if there is none.
     ///
     /// # Errors
@@ -234,82 +148,6 @@ impl DirHandle {
             Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::NOENT) => Ok(None),
             Err(error) => Err(error.into()),
         }
-    }
-
-    /// Sets an extended attribute.
-    ///
-    /// # Errors
-    /// As setxattr(2).
-    pub fn set_attribute(&self, path: &[u8], attribute: &str, value: &[u8]) -> io::Result<()> {
-        let (folder, name) = self.open_parent(path)?;
-        Ok(rustix::fs::lsetxattr(entry_path(&folder, name), attribute, value, XattrFlags::empty())?)
-    }
-
-    /// Creates an entry, unless one of the same type exists. Content and metadata are set separately.
-    ///
-    /// # Errors
-    /// As mkdir(2), link(2), symlink(2) and mknod(2).
-    pub fn make(&self, entry: &Entry) -> io::Result<()> {
-        let path = &entry.path;
-        let existing = self.status(path)?;
-        if let Some(existing) = &existing {
-            let is_alike = match (&entry.kind, FileType::from_raw_mode(existing.st_mode)) {
-                // Replace a file with other hard links, which writing to it would change too.
-                (Kind::File(_), FileType::RegularFile) => existing.st_nlink == 1,
-                (Kind::Directory, FileType::Directory) => true,
-                (Kind::Link(to), _) => {
-                    self.status(to)?.is_some_and(|to| (to.st_dev, to.st_ino) == (existing.st_dev, existing.st_ino))
-                }
-                (Kind::Symlink(_) | Kind::Special(..), _) => self.describe(path, existing)?.kind == entry.kind,
-                _ => false,
-            };
-            if is_alike {
-                return Ok(());
-            }
-            self.remove(path)?;
-        }
-        let (folder, name) = self.open_parent(path)?;
-        match &entry.kind {
-            Kind::File(_) => {
-                drop(self.open_beneath(path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, 0o600)?);
-            }
-            Kind::Directory => rustix::fs::mkdirat(&folder, name, Mode::from_raw_mode(0o700))?,
-            Kind::Symlink(to) => rustix::fs::symlinkat(&to[..], &folder, name)?,
-            Kind::Link(to) => {
-                let (from, first) = self.open_parent(to)?;
-                rustix::fs::linkat(&from, first, &folder, name, AtFlags::empty())?;
-            }
-            Kind::Special(kind, device) => {
-                let kind = FileType::from_raw_mode(*kind);
-                rustix::fs::mknodat(&folder, name, kind, Mode::from_raw_mode(0o600), *device)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Sets an entry's owner, mode, extended attributes and timestamps, in an order in which no step undoes another.
-    ///
-    /// # Errors
-    /// As chown(2), chmod(2), setxattr(2) and utimensat(2).
-    pub fn apply_metadata(&self, entry: &Entry) -> io::Result<()> {
-        let (folder, name) = self.open_parent(&entry.path)?;
-        let (uid, gid) = (Uid::from_raw(entry.uid), Gid::from_raw(entry.gid));
-        rustix::fs::chownat(&folder, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
-        if !matches!(entry.kind, Kind::Symlink(_)) {
-            rustix::fs::chmodat(&folder, name, Mode::from_raw_mode(entry.mode), AtFlags::empty())?;
-        }
-        let full_path = entry_path(&folder, name);
-        for (stale, _) in self.attributes(&entry.path)? {
-            if !entry.attributes.iter().any(|(name, _)| *name == stale) {
-                rustix::fs::lremovexattr(&full_path, &stale[..])?;
-            }
-        }
-        for (attribute, value) in &entry.attributes {
-            rustix::fs::lsetxattr(&full_path, &attribute[..], value, XattrFlags::empty())?;
-        }
-        let modified = Timespec { tv_sec: entry.modified.0, tv_nsec: entry.modified.1 };
-        let times = Timestamps { last_access: modified, last_modification: modified };
-        Ok(rustix::fs::utimensat(&folder, name, &times, AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
     /// Removes an entry recursively.

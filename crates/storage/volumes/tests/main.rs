@@ -2,4 +2,3 @@
 
 mod archive;
 mod transfer;
-mod v1;

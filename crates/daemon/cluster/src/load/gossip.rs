@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use balance::gossip::wire::{Report, WireMessage};
 use balance::load::{NodeLoad, PERIOD};
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::{self, boxed};
 use daemon_node::timing::TIMING;
 use tokio::time::timeout;
@@ -24,8 +24,7 @@ pub struct KnownLoad {
     pub load: NodeLoad,
 }
 
-/// The load of this node and of the other live nodes, by name. Nodes of earlier releases are missing, and so are those
-/// that have just started.
+/// The load of this node and of the other live nodes, by name. Those that have just started are missing.
 pub fn known(node: &LoadContext) -> Vec<KnownLoad> {
     let others = node.members.filter_map(|member| {
         (member.record.name != node.name && member.is_alive()).then(|| member.record.name.clone())
@@ -50,9 +49,8 @@ pub async fn run(node: Arc<LoadContext>) -> ! {
         let _ = timeout(PERIOD_MAX, samples.changed()).await;
         let current = Some(node.members.version());
         if std::mem::replace(&mut roster, current) != current {
-            let names = node.members.filter_map(|member| {
-                (member.record.name != node.name && !member.is_of_earlier_release()).then(|| member.record.name.clone())
-            });
+            let names =
+                node.members.filter_map(|member| (member.record.name != node.name).then(|| member.record.name.clone()));
             node.gossip.table().set_nodes(names);
         }
         let report = Report::new(own_load(&node), node.gossip.digest());
@@ -70,7 +68,7 @@ pub async fn run(node: Arc<LoadContext>) -> ! {
 async fn exchange(node: &LoadContext, partner: &str) -> Option<()> {
     let peer = node.members.get(partner)?.peer;
     // This also connects, so that the ages in the request are current when it is sent.
-    node.peers.features(peer).await.ok().filter(|features| features.has(Feature::Balance))?;
+    node.peers.features(peer).await.ok()?;
     let (request, sent) = (request::Gossip(node.gossip.table().request()), Instant::now());
     let response: WireMessage = node.peers.request_within(peer, request, TIMING.heartbeat_timeout).await.ok()?;
     node.gossip.table().handle_response(&response, sent.elapsed());

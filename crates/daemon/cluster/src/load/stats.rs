@@ -9,7 +9,7 @@ use api::stats::{ClusterStats, JobStats, NodeStats};
 use balance::load::PERIOD;
 use daemon_node::node::members::Member;
 use daemon_node::node::registry::{LocalJob, Phase};
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -59,14 +59,9 @@ async fn of_member(node: &LoadContext, member: &Member) -> Result<ClusterStats, 
     if let Some(heard) = member.last_seen.filter(|_| !member.is_alive()) {
         return Err(format!("has not responded for {} s", heard.elapsed().as_secs()));
     }
-    let request = async {
-        let failed = |error| format!("does not respond: {error}");
-        if !node.peers.supports(member.record.peer, Feature::Balance).await.map_err(failed)? {
-            return Err("runs an older release of migd, which doesn't report load".to_owned());
-        }
-        node.peers.request(member.record.peer, request::LocalStats).await.map_err(failed)
-    };
-    timeout(NODE_TIMEOUT, request).await.unwrap_or_else(|_| Err("does not respond in time".to_owned()))
+    let request = timeout(NODE_TIMEOUT, node.peers.request(member.record.peer, request::LocalStats));
+    let response = request.await.map_err(|_| "does not respond in time".to_owned())?;
+    response.map_err(|error| format!("does not respond: {error}"))
 }
 
 /// The load of this node and its jobs.
@@ -96,11 +91,10 @@ pub async fn of_node(node: &LoadContext) -> ClusterStats {
     stats
 }
 
-/// The number of a job's TCP connections. `None` while it migrates, if its sockets are on another node, or if its shim
-/// is of an older release.
+/// The number of a job's TCP connections. `None` while it migrates, or if its sockets are on another node.
 #[boxed]
 pub async fn connections(job: &LocalJob) -> Option<u64> {
-    timeout(COUNT_TIMEOUT, job.shim().connections()).await.ok()?.ok()??
+    timeout(COUNT_TIMEOUT, job.shim().connections()).await.ok()?.ok()?
 }
 
 async fn socket_memory(job: &LocalJob) -> Option<u64> {

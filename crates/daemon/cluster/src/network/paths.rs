@@ -18,7 +18,7 @@ use daemon_node::machine::tunnel_check::{self, TunnelState};
 use daemon_node::node::Node;
 use daemon_node::node::members::{Member, PINGS_MAX};
 use daemon_node::peer::protocol::paths::{Nonce, ProbeKind};
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use daemon_node::timing::TIMING;
 use daemon_node::topology::{NodeLinks, Reach};
@@ -166,9 +166,8 @@ pub async fn probe(
     needs_broadcast: bool,
     rounds: u32,
 ) -> Option<bool> {
-    if !timeout(TIMING.heartbeat_timeout, node.peers.features(other.peer)).await.ok()?.ok()?.has(Feature::Network) {
-        return None;
-    }
+    // Connect first, so that the handshake takes none of the time of a probe.
+    timeout(TIMING.heartbeat_timeout, node.peers.features(other.peer)).await.ok()?.ok()?;
     let mut bytes = [0; 4];
     ids::random(&mut bytes).ok()?;
     let nonce = Nonce::from_ne_bytes(bytes);

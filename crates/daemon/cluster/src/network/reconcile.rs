@@ -56,7 +56,6 @@ pub(crate) fn repair_jobs(jobs: &Registry, announce: bool) {
     let has_links = |phase: &Phase| matches!(phase, Phase::Running | Phase::Home { .. });
     for job in jobs.all().into_iter().filter(|job| has_links(&job.status().phase)) {
         task::spawn(async move {
-            // A shim of an earlier release doesn't know the request.
             if let Err(error) = job.shim().repair_links(announce).await {
                 tracing::debug!(job = job.label(), %error, "can't check the job's routes");
             }

@@ -11,9 +11,10 @@ use anyhow::{Context, bail};
 use api::{ApiError, ErrorKind, Reply};
 use daemon_node::ids::random;
 use daemon_node::peer::client::{describe_error, set_options};
-use daemon_node::peer::protocol::{self, Hello, MAGIC, PROTOCOL, Welcome};
+use daemon_node::peer::protocol::{self, Hello, Welcome};
 use daemon_node::peer::trust::IDENTITY_DIR;
 use daemon_node::peer::{PeerError, Peers, Request, Trust, request};
+use daemon_node::release::OutdatedNode;
 use identity::ca::{CertificateAuthority, NodeKey};
 use identity::request::{Admission, CertificateRequest, Granted};
 use identity::token::Token;
@@ -109,6 +110,7 @@ pub fn has_certificate(state: &Path) -> anyhow::Result<bool> {
 pub async fn check_admission(through: SocketAddr, node: &str, state: &Path) -> anyhow::Result<()> {
     match Peers::new(node, Trust::load(state)?).connect(through).await {
         Err(PeerError::Api(refusal)) => Err(refusal.into()),
+        Err(PeerError::Outdated(refusal)) => Err(refusal.into()),
         // Ignore connection errors: the daemon retries them when it starts.
         _ => Ok(()),
     }
@@ -158,12 +160,14 @@ pub async fn request_anonymously<Q: Request + Clone>(
         set_options(&socket)?;
         let connector = TlsConnector::from(joining::client_config(ca));
         let mut stream = connector.connect(ServerName::from(peer.ip()), socket).await?;
-        let (magic, node) = (MAGIC.to_owned(), node.to_owned());
-        let hello = Hello { magic, protocol: PROTOCOL, cluster: None, node, jobs: Vec::new() };
-        protocol::write(&mut stream, &hello).await?;
+        protocol::write(&mut stream, &Hello::new(node, None, Vec::new())).await?;
         let closed = || std::io::Error::from(std::io::ErrorKind::UnexpectedEof);
-        if let Reply::Error(error) = protocol::read::<Reply<Welcome>>(&mut stream).await?.ok_or_else(closed)? {
-            return Ok(Reply::Error(error));
+        let welcome = match protocol::read::<Reply<Welcome>>(&mut stream).await?.ok_or_else(closed)? {
+            Reply::Ok(welcome) => welcome,
+            Reply::Error(error) => return Ok(Reply::Error(error)),
+        };
+        if let Err(refusal) = OutdatedNode::check(&welcome.node, &welcome.version) {
+            return Ok(Reply::Error(PeerError::from(refusal).into()));
         }
         protocol::write(&mut stream, &request.clone().into()).await?;
         protocol::read::<Reply<Q::Response>>(&mut stream).await?.ok_or_else(closed)

@@ -15,7 +15,7 @@ use api::{ApiError, ErrorKind, Secured};
 use cluster_addr::membership::{Membership, Security};
 use daemon_node::node::Node;
 use daemon_node::node::members::Member;
-use daemon_node::peer::{Feature, TlsMode};
+use daemon_node::peer::{PeerError, TlsMode};
 use daemon_node::store::client::Backend;
 use daemon_node::task::boxed;
 use identity::ca::CertificateAuthority;
@@ -69,10 +69,7 @@ async fn partition_by_reachability(
             continue;
         }
         match node.peers.features(member.record.peer).await {
-            Ok(features) if !features.has(Feature::Membership) => {
-                let message = format!("node {name} runs a version of migd that has no certificates");
-                return Err(ApiError::new(ErrorKind::Conflict, message).hint("upgrade it, and try again"));
-            }
+            Err(error @ PeerError::Outdated(_)) => return Err(error.into()),
             Ok(_) => present.push(member),
             // The node already has its certificate, and reads the final state when it returns.
             Err(_) if membership.keys.contains_key(name) => {}

@@ -34,15 +34,6 @@ pub(super) struct Cache {
     pub silent: HashMap<String, Instant>,
     /// The job whose anti-affinity made a node refuse another job, by the names of that job and the node.
     pub avoided: HashMap<(String, String), (String, Instant)>,
-    /// The nodes of older releases to which this daemon is sending jobs. They take no reservations.
-    pub sent: Vec<Sent>,
-}
-
-/// A job on its way to a node of an older release.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Sent {
-    pub node: String,
-    pub job: daemon_node::peer::protocol::placement::Applicant,
 }
 
 impl PlacementContext {

@@ -1,7 +1,7 @@
 //! Finds the best node for a job without asking all nodes.
 //!
 //! Gossip is seconds old, so it only nominates nodes. A search asks the best of them and a few random ones for their
-//! current load. The random ones spread a burst of jobs beyond the nominees, and include the nodes that don't gossip.
+//! current load. The random ones spread a burst of jobs beyond the nominees.
 //! The search asks further nodes only if none of these takes the job.
 
 use std::collections::HashMap;
@@ -10,15 +10,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::{ApiError, BEST_NODE, ErrorKind, Obstacle, TcpEngine};
-use balance::placement::{self, Candidate, Demand, Violation};
-use daemon_node::peer::protocol::Pong;
+use balance::placement::{self, Candidate, Violation};
 use daemon_node::peer::protocol::placement::{Applicant, PlacementQuery, Refusal, Response};
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use daemon_node::{obstacles, task};
 use tokio::task::JoinSet;
 
-use super::context::{PlacementContext, Sent};
+use super::context::PlacementContext;
 use super::eligibility::Eligibility;
 use super::{admission, labels};
 
@@ -45,12 +44,10 @@ pub fn means_best(node: &PlacementContext, name: &str) -> bool {
 #[boxed]
 pub async fn check_kernel_tcp(node: &Arc<PlacementContext>, name: &str) -> Result<Option<Obstacle>, ApiError> {
     let job = Applicant { tcp: TcpEngine::Kernel, ..Applicant::default() };
-    let cause = match query(Arc::clone(node), name.to_owned(), job, Some(Feature::KernelTcp)).await.1 {
-        Reply::Current(Ok(Some(Response::Refused(Refusal::NoKernelTcp(cause))))) => cause,
-        Reply::Current(response) => return response.map(|_| None),
-        Reply::Older(_) | Reply::TooOld => "it runs an older release of migd".to_owned(),
-    };
-    Ok(Some(obstacles::no_kernel_tcp(name, &cause)))
+    Ok(match query(node, name, job).await? {
+        Some(Response::Refused(Refusal::NoKernelTcp(cause))) => Some(obstacles::no_kernel_tcp(name, &cause)),
+        _ => None,
+    })
 }
 
 /// A search for a job's node. It yields each node at most once.
@@ -59,14 +56,12 @@ pub struct Search {
     job: Applicant,
     /// Whether the job runs already, which decides the remedies.
     exists: bool,
-    /// The latest feature that the job needs.
-    needed: Option<Feature>,
     /// The nodes that remain to be asked, the next one last.
     unasked: Vec<String>,
     /// When the last of the others were asked.
     asked: Instant,
     open: Vec<Candidate>,
-    /// The versions of the open nodes that take reservations.
+    /// The versions of the open nodes.
     versions: HashMap<String, u64>,
     refusals: Vec<Obstacle>,
 }
@@ -76,29 +71,16 @@ pub struct Choice {
     /// The node's name.
     pub name: String,
     node: Arc<PlacementContext>,
-    hold: Option<Hold>,
-}
-
-enum Hold {
-    Reservation(u64),
-    Sent(Sent),
+    /// The token of its reservation.
+    reservation: Option<u64>,
 }
 
 impl Drop for Choice {
     fn drop(&mut self) {
-        match self.hold.take() {
-            Some(Hold::Reservation(token)) => {
-                let (node, name) = (Arc::clone(&self.node), self.name.clone());
-                // If this fails, the reservation expires.
-                task::spawn(async move { ask(&node, &name, PlacementQuery::Release(token)).await });
-            }
-            Some(Hold::Sent(sent)) => {
-                let mut cache = self.node.cache();
-                if let Some(index) = cache.sent.iter().position(|other| *other == sent) {
-                    cache.sent.swap_remove(index);
-                }
-            }
-            None => {}
+        if let Some(token) = self.reservation {
+            let (node, name) = (Arc::clone(&self.node), self.name.clone());
+            // If this fails, the reservation expires.
+            task::spawn(async move { ask(&node, &name, PlacementQuery::Release(token)).await });
         }
     }
 }
@@ -114,12 +96,9 @@ impl Search {
         exists: bool,
         is_allowed: impl Fn(&str) -> bool,
     ) -> Search {
-        let needed = (!job.constraints.is_empty()).then_some(Feature::Balance);
-        let needed = needed.max((job.tcp == TcpEngine::Kernel).then_some(Feature::KernelTcp));
         let (unasked, open, versions, refusals) = Default::default();
         let asked = Instant::now();
-        let mut search =
-            Search { node: Arc::clone(node), job, exists, needed, unasked, asked, open, versions, refusals };
+        let mut search = Search { node: Arc::clone(node), job, exists, unasked, asked, open, versions, refusals };
         search.nominate(&is_allowed);
         if search.unasked.is_empty() {
             // A node may just have been added, labelled or undrained. If the store is unreachable, the caches remain.
@@ -128,12 +107,6 @@ impl Search {
             search.nominate(&is_allowed);
         }
         search
-    }
-
-    /// Leaves out the nodes without this feature.
-    #[must_use]
-    pub fn needing(self, feature: Feature) -> Search {
-        Search { needed: self.needed.max(Some(feature)), ..self }
     }
 
     /// The best node for a job that is about to start, with a reservation.
@@ -154,18 +127,14 @@ impl Search {
             let _turn = node.choosing.lock().await;
             while let Some(candidate) = self.take_best(&Planned::new()) {
                 let name = candidate.name;
-                let choice = |hold| Some(Choice { name: name.clone(), node: Arc::clone(&node), hold });
-                let Some(version) = self.versions.remove(&name) else {
-                    let sent = Sent { node: name.clone(), job: self.job.clone() };
-                    node.cache().sent.push(sent.clone());
-                    return choice(Some(Hold::Sent(sent)));
-                };
+                let choice = |reservation| Some(Choice { name: name.clone(), node: Arc::clone(&node), reservation });
+                let version = self.versions.remove(&name).expect("each open node has a version");
                 // An earlier search may have waited for this node in vain.
                 if node.is_silent(&name, Some(self.asked)) {
                     continue;
                 }
                 match ask(&node, &name, PlacementQuery::Reserve(self.job.clone(), version)).await {
-                    Ok(Some(Response::Reserved(token))) => return choice(Some(Hold::Reservation(token))),
+                    Ok(Some(Response::Reserved(token))) => return choice(Some(token)),
                     Ok(Some(Response::Open { .. })) if lost >= RESERVATIONS_MAX => return choice(None),
                     response => self.note(name, response),
                 }
@@ -242,16 +211,15 @@ impl Search {
             let mut asked = JoinSet::new();
             for name in self.unasked.split_off(self.unasked.len().saturating_sub(SAMPLE_SIZE)) {
                 match self.check_plan(&name, planned) {
-                    Ok(()) => drop(asked.spawn(query(Arc::clone(&self.node), name, self.job.clone(), self.needed))),
+                    Ok(()) => {
+                        let (node, job) = (Arc::clone(&self.node), self.job.clone());
+                        asked.spawn(async move { (query(&node, &name, job).await, name) });
+                    }
                     Err(violation) => self.refuse(&name, Refusal::Constraint(violation)),
                 }
             }
-            for (name, reply) in asked.join_all().await {
-                match reply {
-                    Reply::Current(response) => self.note(name, response),
-                    Reply::Older(candidate) => self.open.push(candidate),
-                    Reply::TooOld => self.add_refusal(obstacles::old_for_options(&name)),
-                }
+            for (response, name) in asked.join_all().await {
+                self.note(name, response);
             }
         }
         Some(())
@@ -266,20 +234,12 @@ impl Search {
     /// The open nodes, with the jobs that they can't know of.
     fn candidates(&self, planned: &Planned) -> Vec<Candidate> {
         let mut candidates = self.open.clone();
-        let is_older = |candidate: &Candidate| !self.versions.contains_key(&candidate.name);
-        let records = if candidates.iter().any(is_older) { self.node.job_cache.all() } else { Vec::new() };
-        let sent = self.node.cache().sent.clone();
         for candidate in &mut candidates {
-            let name = candidate.name.clone();
-            let mut coming: Vec<Demand> =
-                planned.iter().filter(|(node, _)| *node == name).map(|(_, job)| job.demand).collect();
-            if is_older(candidate) {
-                let there: Vec<_> = records.iter().filter(|job| job.owner.node == name).map(|job| &job.name).collect();
-                candidate.jobs = there.len();
-                let on_the_way = sent.iter().filter(|sent| sent.node == name && !there.contains(&&sent.job.name));
-                coming.extend(on_the_way.map(|sent| sent.job.demand));
+            for (node, job) in planned {
+                if *node == candidate.name {
+                    candidate.add(job.demand);
+                }
             }
-            coming.into_iter().for_each(|job| candidate.add(job));
         }
         candidates
     }
@@ -331,38 +291,9 @@ fn gossiped(node: &PlacementContext) -> HashMap<String, Candidate> {
     own.into_iter().collect()
 }
 
-/// The result of asking a node of any release.
-enum Reply {
-    Current(Result<Option<Response>, ApiError>),
-    /// The node takes no reservations, and reports at most its memory.
-    Older(Candidate),
-    /// The node's release doesn't support the job.
-    TooOld,
-}
-
-async fn query(node: Arc<PlacementContext>, name: String, job: Applicant, needed: Option<Feature>) -> (String, Reply) {
-    let reply = async {
-        if name != node.name {
-            let peer = node.members.find(&name).await?.peer;
-            let features = node.peers.features(peer).await?;
-            if needed.is_some_and(|needed| !features.has(needed)) {
-                return Ok(Reply::TooOld);
-            }
-            if !features.has(Feature::Balance) {
-                let pong: Pong = node.peers.request(peer, request::Ping).await?;
-                let free_bytes = pong.load.map(|load| load.memory_free_bytes);
-                let is_that_node = pong.node == name;
-                return Ok(if is_that_node {
-                    Reply::Older(Candidate::new(&name, 0, free_bytes))
-                } else {
-                    Reply::Current(Ok(None))
-                });
-            }
-        }
-        Ok(Reply::Current(ask(&node, &name, PlacementQuery::Query(job)).await))
-    };
-    let reply = tokio::time::timeout(QUERY_TIMEOUT, reply).await.unwrap_or(Ok(Reply::Current(Ok(None))));
-    (name, reply.unwrap_or_else(|error: ApiError| Reply::Current(Err(error))))
+/// `None` if the node doesn't respond in time.
+async fn query(node: &PlacementContext, name: &str, job: Applicant) -> Result<Option<Response>, ApiError> {
+    tokio::time::timeout(QUERY_TIMEOUT, ask(node, name, PlacementQuery::Query(job))).await.unwrap_or(Ok(None))
 }
 
 async fn ask(node: &PlacementContext, name: &str, query: PlacementQuery) -> Result<Option<Response>, ApiError> {

@@ -52,8 +52,8 @@ pub async fn candidates(node: &Arc<Node>) -> Vec<Candidate> {
         daemon: member.record.peer,
         is_drained: member.drained,
         responds: response.is_ok(),
-        has_etcd: response.as_ref().ok().and_then(|pong| pong.has_etcd),
-        report: response.ok().and_then(|pong| pong.etcd),
+        has_etcd: response.as_ref().is_ok_and(|pong| pong.has_etcd),
+        report: response.ok().map(|pong| pong.etcd),
     };
     let mut candidates: Vec<_> = ping::all(node, None).await.into_iter().map(candidate).collect();
     candidates.sort_by(|one, other| one.name.cmp(&other.name));
@@ -72,8 +72,8 @@ pub(crate) async fn migrate_to_etcd(node: &Arc<Node>, wanted: usize) -> anyhow::
     let candidates = candidates(node).await;
     let own = candidates.iter().find(|candidate| candidate.name == node.name);
     let Some(founder) = own.and_then(|own| replica_plan::founder(&candidates, own, wanted)) else { return Ok(()) };
-    // A node of an earlier release could not find a replicated store.
-    if candidates.iter().any(|candidate| candidate.has_etcd.is_none()) {
+    // A node that doesn't respond may run a release that could not find a replicated store.
+    if candidates.iter().any(|candidate| !candidate.responds) {
         return Ok(());
     }
     tracing::info!(nodes = wanted, first = founder.name, "replicating the cluster store");

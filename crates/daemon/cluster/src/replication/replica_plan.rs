@@ -49,9 +49,8 @@ pub struct Candidate {
     pub daemon: SocketAddr,
     pub is_drained: bool,
     pub responds: bool,
-    /// `None` if the node doesn't respond, or its release can't use a replicated store.
-    pub has_etcd: Option<bool>,
-    /// `None` if the node doesn't respond, or its release sends no report.
+    pub has_etcd: bool,
+    /// `None` if the node doesn't respond.
     pub report: Option<EtcdReport>,
 }
 
@@ -60,8 +59,6 @@ pub struct Candidate {
 pub enum Unfit {
     #[error("does not respond")]
     Silent,
-    #[error("runs a release of migd that can't replicate the store")]
-    OldRelease,
     #[error("has no etcd")]
     NoEtcd,
     #[error("is drained")]
@@ -92,8 +89,7 @@ impl Candidate {
     pub fn check(&self, oldest: Option<Version>) -> Result<(), Unfit> {
         match (self.has_etcd, self.version()) {
             _ if !self.responds => Err(Unfit::Silent),
-            (None, _) => Err(Unfit::OldRelease),
-            (Some(false), _) => Err(Unfit::NoEtcd),
+            (false, _) => Err(Unfit::NoEtcd),
             (_, Some(has)) if !has.can_join(oldest.unwrap_or(has)) => {
                 Err(Unfit::Version { has, needs: oldest.unwrap_or(has).max(Version::OLDEST) })
             }
@@ -213,7 +209,7 @@ mod tests {
             daemon: ([127, 0, 0, 1], 7070).into(),
             is_drained: false,
             responds: true,
-            has_etcd: Some(true),
+            has_etcd: true,
             report: Some(EtcdReport { version: Some(Version { major: 3, minor: *minor }), ..EtcdReport::default() }),
         };
         ('a'..).zip(minors).map(node).collect()

@@ -130,7 +130,7 @@ pub async fn remove_layers(node: &Arc<JobContext>, job: &LocalJob, layers: Vec<S
 pub async fn clean_up(node: Arc<JobContext>, job: Arc<LocalJob>, root: NewRoot, mut status: Option<UpgradeStatus>) {
     while let Some(seen) = status.take().filter(|status| status.stage != UpgradeStage::Finished) {
         match job.shim().follow_upgrade(seen).await {
-            Ok(next) => status = next,
+            Ok(next) => status = Some(next),
             // The outcome is unknown. An unused layer goes with the job.
             Err(_) => return,
         }

@@ -68,7 +68,7 @@ impl Writer {
         // The census must be older than the records.
         let is_complete = step.may_have_left
             && restore.as_ref().map_or(0, |restore| restore.value.at_ms) != step.state.restore
-            && Census::read(store).await?.require_complete(&node.peers).await.is_ok();
+            && Census::read(store).await?.require_complete().is_ok();
         *self = Writer { records: Records::read(store, &self.records.id).await?, restore, is_complete };
         Ok(self.seen_from(&node.name))
     }

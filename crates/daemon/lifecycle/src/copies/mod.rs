@@ -131,11 +131,6 @@ pub struct Rank {
     marked_ms: u64,
 }
 
-impl Rank {
-    /// For a current copy whose node can't tell its rank.
-    pub const MAX: Rank = Rank { is_in_use: true, has_had_job: true, marked_ms: u64::MAX };
-}
-
 /// The lineage and the time of a copy that was set aside. An earlier release hasn't recorded them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin(Option<(Lineage, u64)>);

@@ -10,8 +10,7 @@ use api::{ApiError, ErrorKind, ResolvedMove};
 use cluster_addr::records::IN_FILE;
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::node::{Node, locate};
-use daemon_node::obstacles::too_old;
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use tokio::time::Instant;
 
@@ -36,9 +35,6 @@ pub async fn cancel(node: &Arc<Node>, selector: &str) -> Result<ResolvedMove, Ap
         cancel_here(node, &job.id).await?;
     } else {
         let owner = node.members.find(&job.node).await?;
-        if !node.peers.supports(owner.peer, Feature::Limits).await? {
-            return Err(too_old(&job.node, "can't cancel migrations"));
-        }
         let request = request::CancelMigration { id: job.id.clone() };
         node.peers.request_without_timeout(owner.peer, request).await?;
     }
@@ -65,14 +61,8 @@ pub async fn cancel_here(node: &Node, id: &str) -> Result<(), ApiError> {
             Phase::Home { to } if !job.is_departing() => return Err(too_late(&job, &to)),
             _ if job.destination().is_none() => return Ok(()),
             _ if Instant::now() > deadline => return Err(is_stuck(&job)),
-            Phase::Moving { .. } => {
-                // Any other failure means that the shim is exiting, which the phase will show.
-                let is_supported = job.shim().cancel_departure().await != Ok(None);
-                if !is_supported && job.responds().await {
-                    let message = format!("the shim of job {} is of an older release, which can't cancel", job.label());
-                    return Err(ApiError::new(ErrorKind::Conflict, message).hint("the migration continues"));
-                }
-            }
+            // A failure means that the shim is exiting, which the phase will show.
+            Phase::Moving { .. } => drop(job.shim().cancel_departure().await),
             _ => {}
         }
         tokio::time::sleep(REPEAT_INTERVAL).await;

@@ -10,7 +10,7 @@ use api::{ApiError, Channel, Connection, DepartureRequest, ErrorKind, Reply};
 use daemon_node::node::registry::Registry;
 use daemon_node::node::shim_link::{self, Link};
 use daemon_node::node::{Node, locate};
-use daemon_node::peer::{Feature, PeerStream, protocol, request};
+use daemon_node::peer::{PeerStream, protocol, request};
 use daemon_node::task::boxed;
 
 /// Connects a local shim, which waits on `shim`, to the shim of the same job on node `to`.
@@ -34,10 +34,6 @@ async fn connect(node: &Node, id: &str, to: &str, channel: Channel) -> Result<Li
         // Only the other shim's absence or refusal is final.
         ApiError { kind: ErrorKind::Unavailable, ..error.into() }
     })?;
-    if !connection.welcome.features.has(Feature::Limits) {
-        let message = format!("node {to} runs an older release of migd, which accepts no additional connections");
-        return Err(ApiError::new(ErrorKind::Invalid, message));
-    }
     let broken = |error| ApiError::new(ErrorKind::Unavailable, format!("the connection to node {to} broke: {error}"));
     let request = request::Channel { id: id.to_owned(), from: node.name.clone(), channel };
     Result::from(connection.request(request).await.map_err(broken)?)?;

@@ -21,10 +21,10 @@ use daemon_node::node::Node;
 use daemon_node::node::locate::{self, Located};
 use daemon_node::node::registry::{LocalJob, Registry};
 use daemon_node::node::shim_link::Link;
-use daemon_node::obstacles::{self, NO_CONTAINERS, too_old};
+use daemon_node::obstacles;
 use daemon_node::peer::protocol::MoveOffer;
 use daemon_node::peer::protocol::placement::Applicant;
-use daemon_node::peer::{Feature, Peers, request};
+use daemon_node::peer::{Peers, request};
 use daemon_node::store::handle::Store;
 use daemon_node::store::job_cache::JobCache;
 use daemon_node::store::manifests::Records;
@@ -60,11 +60,6 @@ pub async fn begin(node: &Arc<MigrationContext>, job: &Located) -> Result<Begun,
     if job.ended {
         return Err(source::has_ended(&job.label()));
     }
-    let owner = node.members.find(&job.node).await?;
-    if !node.peers.supports(owner.peer, Feature::Checkpoints).await? {
-        return Err(too_old(&job.node, "can't checkpoint jobs"));
-    }
-    refuse_old_store_server(node).await?;
     let record =
         node.store.cluster()?.job(&source::parse(&job.id)?).await.map_err(|error| node.store.report_error(error))?;
     let record = record.ok_or_else(|| locate::not_found(&job.id))?;
@@ -92,16 +87,6 @@ pub async fn begin(node: &Arc<MigrationContext>, job: &Located) -> Result<Begun,
     };
     let events = if link.is_some() { events } else { receiver };
     Ok(Begun { record, link, events })
-}
-
-/// Refuses if the store's node runs an earlier release, which rejects a file as a job's owner.
-async fn refuse_old_store_server(node: &Node) -> Result<(), ApiError> {
-    match node.store.server_address().filter(|server| *server != node.peer) {
-        Some(server) if !node.peers.supports(server, Feature::Checkpoints).await? => {
-            Err(too_old(&format!("at {server}, which serves the cluster store,"), "doesn't support checkpoints"))
-        }
-        _ => Ok(()),
-    }
 }
 
 /// Prepares a node to receive a job from a checkpoint file.
@@ -138,18 +123,11 @@ pub async fn restore(
     };
     let target = choice.as_ref().map(|choice| choice.name.clone()).or(target);
     let target = node.members.find(target.as_ref().unwrap_or(&node.name)).await?;
-    if !node.peers.supports(target.peer, Feature::Checkpoints).await? {
-        return Err(too_old(&target.name, "can't restore checkpoints"));
-    }
-    refuse_old_store_server(node).await?;
     let (record, is_new) = ensure_record(node, &record).await?;
     let target = NodeAddress { name: target.name, peer: target.peer, hops: target.hops };
     let needs = std::mem::take(&mut snapshot.offer);
     let offered = async {
         let storage = prepare_files(&node.peers, &target, &record, snapshot, allow_stale_ms).await?;
-        if let Some(definition) = definition.as_ref().filter(|definition| definition.essential_option().is_some()) {
-            launch::refuse_if_older(&target.name, node.peers.features(target.peer).await?, definition)?;
-        }
         let (record, source) = (record.clone(), node.address());
         let offer = MoveOffer {
             spec,
@@ -167,8 +145,7 @@ pub async fn restore(
         let refused = |found: Vec<Obstacle>| {
             obstacles::into_error(&format!("node {} refuses job {}", target.name, record.name), &found)
         };
-        let checks_libraries = !needs.is_empty() && !offer.storage.ignore_file_identity;
-        if checks_libraries && node.peers.supports(target.peer, Feature::Lineage).await? {
+        if !needs.is_empty() && !offer.storage.ignore_file_identity {
             let request = request::Admit(Box::new(offer.clone()), needs.into());
             if let Some(found) = super::preflight::check_copy(node, &target, request).await?.pop() {
                 let remedy = "restore the job on another node, or accept the risk: add --ignore-file-identity";
@@ -206,7 +183,7 @@ async fn choose_target(
             Search::new(&node.placement, applicant, false, |_| true).await
         }
     };
-    search.needing(Feature::Checkpoints).reserve_best().await
+    search.reserve_best().await
 }
 
 /// Tells the target to fetch the job's volumes and to verify that its files are unchanged.
@@ -219,13 +196,6 @@ async fn prepare_files(
 ) -> Result<JobStorage, ApiError> {
     if snapshot == StorageSnapshot::default() {
         return Ok(JobStorage::default());
-    }
-    let features = peers.features(target.peer).await?;
-    if !features.has(Feature::Images) && snapshot.storage.has_images() {
-        return Err(too_old(&target.name, NO_CONTAINERS));
-    }
-    if !features.has(Feature::Storage) {
-        return Err(too_old(&target.name, "can't check the job's files"));
     }
     Ok(peers
         .request_without_timeout(
@@ -248,8 +218,7 @@ pub async fn take_snapshot(node: &Arc<MigrationContext>, job: &LocalJob, files: 
     Ok(())
 }
 
-/// The state of a job's files when it was last paused for a checkpoint, with its definition; `None` if its node is of an
-/// earlier release.
+/// The state of a job's files when it was last paused for a checkpoint, with its definition.
 ///
 /// # Errors
 /// If the job's node doesn't respond, or the job has volumes that weren't recorded.
@@ -260,9 +229,6 @@ pub async fn snapshot_of(node: &Arc<Node>, id: &str) -> Result<Option<StorageSna
         return snapshot_here(&node.jobs, &node.name, id);
     }
     let owner = node.members.find(&found.node).await?;
-    if !node.peers.supports(owner.peer, Feature::Storage).await? {
-        return Ok(None);
-    }
     Ok(node.peers.request(owner.peer, request::CheckpointStorage { id: found.id }).await?)
 }
 
@@ -274,9 +240,8 @@ pub fn snapshot_here(jobs: &Registry, node_name: &str, id: &str) -> Result<Optio
     let job = locate::local(jobs, id)?;
     let snapshot = job.snapshot().clone();
     if snapshot.is_none() && !job.storage().mounts.is_empty() {
-        let message = format!("the shim of job {} is too old to record its volumes", job.label());
-        return Err(ApiError::new(ErrorKind::Conflict, message)
-            .hint(format!("upgrade the shim: migd move {} {}", job.file.spec.name, node_name)));
+        let message = format!("node {node_name} has not recorded the volumes of job {} for a checkpoint", job.label());
+        return Err(ApiError::new(ErrorKind::Conflict, message));
     }
     let mut snapshot = snapshot.unwrap_or_default();
     snapshot.definition = job.definition().map(Box::new);

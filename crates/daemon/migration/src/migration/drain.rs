@@ -34,7 +34,7 @@ use tokio::time::Instant;
 
 use super::context::MigrationContext;
 use super::targets::{self, Targets};
-use super::{legacy_obstacles, preflight, retry, source};
+use super::{preflight, retry, source};
 
 /// Maximum number of jobs that are inspected concurrently.
 const INSPECT_CONCURRENCY: usize = 8;
@@ -609,8 +609,7 @@ impl Drain {
                 MigrationEvent::Done(MigrationOutcome::Moved(summary)) => {
                     return Attempt::Moved { downtime_us: summary.downtime_us };
                 }
-                MigrationEvent::Done(mut outcome) => {
-                    legacy_obstacles::complete(&mut outcome, target);
+                MigrationEvent::Done(outcome) => {
                     return Attempt::Failed(outcome.obstacles().to_vec());
                 }
                 MigrationEvent::Failed(error) => return unavailable(&error),

@@ -2,16 +2,13 @@
 
 use std::net::SocketAddr;
 
-use api::{ApiError, ErrorKind, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle, RequestedLimits};
+use api::{ApiError, ErrorKind, MigrationEvent, MigrationOptions};
 use daemon_node::node::locate::Located;
 use daemon_node::node::members::Members;
-use daemon_node::obstacles::too_old;
 use daemon_node::peer::client::PeerConnection;
-use daemon_node::peer::{Feature, Peers, Request, protocol, request};
+use daemon_node::peer::{Peers, Request, protocol, request};
 use daemon_node::task;
 use tokio::sync::mpsc;
-
-use super::{limits, tcp_engine};
 
 /// Connects to a node that takes part in the migration.
 ///
@@ -35,36 +32,8 @@ pub async fn migration(
     to: &str,
     options: &MigrationOptions,
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
-    let (id, to) = (job.id.clone(), to.to_owned());
-    let mut options = options.clone();
-    if options.limits != RequestedLimits::default()
-        && !peers.supports(members.find(&job.node).await?.peer, Feature::Limits).await?
-    {
-        let requested = std::mem::take(&mut options.limits).resolve(&RequestedLimits::default());
-        if let Some(obstacle) = limits::refuse_for_old_node(&job.node, &requested) {
-            return Ok(refused(obstacle));
-        }
-    }
-    if options.tcp.is_some() {
-        let features = peers.features(members.find(&job.node).await?.peer).await?;
-        if let Some(obstacle) = tcp_engine::refuse_for_old_node(&job.node, features, &options) {
-            return Ok(refused(obstacle));
-        }
-        // The jobs of an older node have the user-space engine already.
-        options.tcp = options.tcp.filter(|_| features.has(Feature::KernelTcp));
-    }
-    let needed = if options.close_sockets.is_empty() { Feature::Checkpoints } else { Feature::Storage };
-    if !options.are_basic() && !peers.supports(members.find(&job.node).await?.peer, needed).await? {
-        return Err(too_old(&job.node, "doesn't support these options"));
-    }
-    request(members, peers, job, request::Migrate { id, node: to, options }).await
-}
-
-fn refused(obstacle: Obstacle) -> mpsc::UnboundedReceiver<MigrationEvent> {
-    let (events, receiver) = mpsc::unbounded_channel();
-    // The receiver still exists, so this can't fail.
-    let _ = events.send(MigrationEvent::Done(MigrationOutcome::refused(vec![obstacle])));
-    receiver
+    let migrate = request::Migrate { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
+    request(members, peers, job, migrate).await
 }
 
 /// Sends `request` to the node that runs the job, and returns the progress events that it streams back.

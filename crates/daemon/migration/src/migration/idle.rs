@@ -11,9 +11,8 @@ use daemon_cluster::placement::search::{Planned, Search};
 use daemon_jobs::{query, relocate};
 use daemon_node::node::Node;
 use daemon_node::node::locate::Located;
-use daemon_node::obstacles::too_old;
 use daemon_node::peer::protocol::placement::Applicant;
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use daemon_storage::attach::fetch;
 use daemon_storage::records;
@@ -110,8 +109,7 @@ async fn place(node: &Arc<MigrationContext>, item: &Item, from: &str, moves: boo
     let mut failures = Vec::new();
     for is_preferred in [true, false].into_iter().skip(item.preferred.iter().all(|name| name == from).into()) {
         let is_allowed = |name: &str| name != from && item.preferred.iter().any(|it| it == name) == is_preferred;
-        let mut search =
-            Search::new(&node.placement, applicant.clone(), true, is_allowed).await.needing(Feature::Manifests);
+        let mut search = Search::new(&node.placement, applicant.clone(), true, is_allowed).await;
         while let Some(target) = search.plan_next(&Planned::new()).await {
             match if moves { transfer(node, item, &target).await } else { Ok(()) } {
                 Ok(()) => return Ok(target),
@@ -126,11 +124,6 @@ async fn place(node: &Arc<MigrationContext>, item: &Item, from: &str, moves: boo
 }
 
 async fn applicant(node: &Arc<MigrationContext>, job: &Located) -> Result<Applicant, ApiError> {
-    if job.node != node.name
-        && !node.peers.supports(node.members.find(&job.node).await?.peer, Feature::Manifests).await?
-    {
-        return Err(too_old(&job.node, "can't move jobs that don't run"));
-    }
     let applicant = targets::applicant(&query::entry_of(&node.lifecycle, job).await?);
     if applicant.constraints.pin {
         let hint = format!("to let it move: migd update --unpin {}", job.name);

@@ -1,5 +1,4 @@
-//! Applies a migration's limits to the daemon's part of it, the file copy, and refuses limits that an older release
-//! would ignore. The job's shim applies them to the rest.
+//! Applies a migration's limits to the daemon's part of it, the file copy. The job's shim applies them to the rest.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -95,35 +94,6 @@ pub fn transfer_time(bytes: u64, rate: u64) -> Duration {
     Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
 }
 
-/// The obstacle for a job whose shim is of an older release, if it would ignore one of the limits.
-pub fn refuse_for_old_shim(limits: &MigrationLimits) -> Option<Obstacle> {
-    let (options, lifted) = binding_options(limits)?;
-    let message = format!("the job's shim is of an older release, which doesn't support {options}");
-    Some(Obstacle::new("old_shim", message).remedy(format!("migrate it once with {lifted}, which upgrades its shim")))
-}
-
-/// The obstacle for a source node of an older release, if it would ignore one of the limits.
-pub fn refuse_for_old_node(node: &str, limits: &MigrationLimits) -> Option<Obstacle> {
-    let (options, _) = binding_options(limits)?;
-    let message = format!("node {node} runs an older release of migd, which doesn't support {options}");
-    Some(Obstacle::new("old_source", message).remedy(format!("leave out {options}")))
-}
-
-/// The options in `limits` that must not be ignored, and the options that lift them. An older release never throttles,
-/// and a downtime goal is no promise.
-fn binding_options(limits: &MigrationLimits) -> Option<(String, String)> {
-    let (options, lifted): (Vec<_>, Vec<_>) = [
-        (limits.max_downtime.is_some(), ("--max-downtime", "--max-downtime none")),
-        (limits.bandwidth.is_some(), ("--bandwidth", "--bandwidth none")),
-        (limits.timeout.is_some(), ("--migration-timeout", "--migration-timeout none")),
-        (limits.post_copy, ("--post-copy", "--no-post-copy")),
-    ]
-    .into_iter()
-    .filter_map(|(is_set, options)| is_set.then_some(options))
-    .unzip();
-    (!options.is_empty()).then(|| (options.join(" and "), lifted.join(" ")))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,15 +110,5 @@ mod tests {
         pace(1 << 30).unwrap();
         state.send_replace(DepartureState { is_cancelled: true, ..DepartureState::default() });
         assert!(pace(1 << 30).is_err());
-    }
-
-    #[test]
-    fn older_releases_are_refused_only_binding_limits() {
-        let mut limits = MigrationLimits::default();
-        (limits.throttle, limits.downtime_goal) = (false, Duration::from_millis(5));
-        assert_eq!(refuse_for_old_shim(&limits), None);
-        (limits.max_downtime, limits.post_copy) = (Some(Duration::from_millis(5)), true);
-        let remedy = refuse_for_old_shim(&limits).unwrap().remedy.unwrap();
-        assert!(remedy.contains("--max-downtime none --no-post-copy"), "{remedy}");
     }
 }

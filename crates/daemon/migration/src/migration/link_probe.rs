@@ -2,7 +2,7 @@
 //!
 //! After the request, the prober sends single bytes, which the other node echoes, and then a stream of data. It takes
 //! the rate from TCP's acknowledgements, once slow start is over. The other node also responds with the rate at which
-//! the start of the stream arrived, which probers of earlier releases use.
+//! the start of the stream arrived.
 
 use std::collections::HashMap;
 use std::io;

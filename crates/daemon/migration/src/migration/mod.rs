@@ -17,10 +17,9 @@
 //! | [`ownership`] | commits or fences a change of owner in the store |
 //! | [`checkpoints`], [`checkpoint_link`], [`waiting_clients`] | migration to and from a file |
 //! | [`drain`], [`idle`] | migrates all jobs off a node, and moves its stopped jobs and unused volumes |
-//! | [`legacy_files`], [`legacy_obstacles`] | compatibility with shims and daemons of earlier releases |
 //! | [`commands`] | `migd move`, its dry run, and `migd inspect` |
 //! | [`targets`] | finds the best node to which a running job can migrate |
-//! | [`upgrade_shim`] | replaces an old shim by migrating the job away and back |
+//! | [`upgrade_shim`] | replaces the shim of the previous release by migrating the job away and back |
 //! | [`trail`] | the file that says where a job has been |
 
 pub mod cancel;
@@ -32,8 +31,6 @@ pub mod context;
 pub mod drain;
 pub(crate) mod forward;
 pub mod idle;
-pub(crate) mod legacy_files;
-pub(crate) mod legacy_obstacles;
 mod libraries;
 pub(crate) mod limits;
 pub mod link_probe;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::{ApiError, DowntimeCause, ErrorKind, MigrationCheck, MigrationLimits, MigrationOptions, Prediction};
+use api::{ApiError, DowntimeCause, MigrationCheck, MigrationLimits, MigrationOptions, Prediction};
 use daemon_node::node::locate::{self, Located};
 use daemon_node::node::registry::LocalJob;
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
 
 use super::context::MigrationContext;
@@ -33,10 +33,6 @@ pub(crate) async fn dry_run(
         return dry_run_here(node, &job.id, to, options).await;
     }
     let owner = node.members.find(&job.node).await?;
-    let needed = if options.tcp == Some(api::TcpEngine::Kernel) { Feature::KernelTcp } else { Feature::Limits };
-    if !node.peers.supports(owner.peer, needed).await? {
-        return preflight::dry_run(node, job, to, options).await;
-    }
     let request = request::PredictMigration { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
     Ok(node.peers.request_without_timeout(owner.peer, request).await?)
 }
@@ -90,12 +86,8 @@ async fn predict_processes(
     target: &api::NodeAddress,
     limits: MigrationLimits,
 ) -> Result<Prediction, ApiError> {
-    let old = |what: &str| ApiError::new(ErrorKind::Invalid, format!("{what} is of an older release"));
-    if !node.peers.supports(target.peer, Feature::Limits).await? {
-        return Err(old(&format!("the daemon of node {}", target.name)));
-    }
     let link = node.link_probes().measure(&node.peers, target).await?;
-    job.shim().predict(link, limits).await?.ok_or_else(|| old("its shim"))
+    job.shim().predict(link, limits).await
 }
 
 fn add_files(prediction: &mut Prediction, bytes: u64) {

@@ -3,14 +3,13 @@
 //! Migrations, `move --dry-run`, `drain` and `inspect` all use these checks, so they agree. Nothing is changed on
 //! either node.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    ApiError, ErrorKind, FilePlan, HeldFile, JobInspection, JobStorage, MigrationCheck, MigrationOptions, NodeAddress,
-    Obstacle, Prevented, Survey, Usage,
+    ApiError, ErrorKind, FilePlan, JobStorage, MigrationCheck, MigrationOptions, NodeAddress, Obstacle, Prevented,
+    Survey, Usage,
 };
 use balance::placement::Violation;
 use checkpoint::Mismatch;
@@ -19,33 +18,24 @@ use daemon_cluster::network::{self, gateway};
 use daemon_node::machine::checks;
 use daemon_node::node::locate;
 use daemon_node::node::registry::{LocalJob, Phase};
-use daemon_node::obstacles::{self, NO_CONTAINERS, Participants, Reason};
+use daemon_node::obstacles::{self, Participants, Reason};
 use daemon_node::peer::client::LAUNCH_TIMEOUT;
 use daemon_node::peer::protocol::{Admission, Arriving, MoveOffer};
-use daemon_node::peer::{Feature, Features, Peers, request};
+use daemon_node::peer::request;
 use daemon_node::task::boxed;
+use daemon_storage::attach;
 use daemon_storage::job_root::JobRoot;
 use daemon_storage::plan::Subject;
 use daemon_storage::send::Departure;
-use daemon_storage::{attach, connection, paths};
 use volumes::Time;
 
 use super::context::MigrationContext;
-use super::{legacy_files, legacy_obstacles, libraries, limits, relay, tcp_engine};
+use super::{libraries, relay, tcp_engine};
 
 /// How long a migration waits for a job to finish reading a directory.
 const HALF_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Polling interval of that wait.
 const HALF_READ_STEP: Duration = Duration::from_millis(50);
-
-/// The generation of a job's shim.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Shim {
-    /// The shim accepts a plan for the job's files.
-    Current,
-    /// The shim is of release 0.2 or earlier.
-    Earlier,
-}
 
 /// A migration that has been checked.
 pub(crate) struct Checked {
@@ -55,9 +45,7 @@ pub(crate) struct Checked {
     pub record: JobRecord,
     /// The job's storage with the options of the migration.
     pub storage: JobStorage,
-    /// The job's shim.
-    pub shim: Shim,
-    /// The file transfer and its plan, if the job's files need one.
+    /// The file transfer and its plan, unless an obstacle has ended the checks before.
     pub departure: Option<Departure>,
     /// How long the cluster store takes to respond to the target.
     pub store_latency: Option<Duration>,
@@ -95,26 +83,19 @@ pub async fn dry_run(
         return Ok(check(node, &job, &target, options).await?.report);
     }
     let owner = node.members.find(&job.node).await?;
-    let features = node.peers.features(owner.peer).await?;
-    let requested = options.limits.resolve(&api::RequestedLimits::default());
-    if let Some(obstacle) = limits::refuse_for_old_node(&job.node, &requested)
-        .filter(|_| !features.has(Feature::Limits))
-        .or_else(|| tcp_engine::refuse_for_old_node(&job.node, features, options))
-    {
-        let mut report = report(&job.name, &job.node, to, &Survey::default());
-        report.obstacles.push(obstacle);
-        return Ok(report);
-    }
-    if !features.has(Feature::Storage) {
-        let inspection: JobInspection =
-            node.peers.request(owner.peer, request::Inspect { id: job.id.clone() }).await?.base;
-        let mut report =
-            report(&job.name, &job.node, to, &survey_of_inspection(&inspection.detail.unwrap_or_default(), to));
-        report.notes.push(format!("node {} runs an older release of migd, which can't check the target", job.node));
-        return Ok(report);
-    }
     let request = request::CheckMigration { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
     Ok(node.peers.request_without_timeout(owner.peer, request).await?)
+}
+
+/// The obstacle of a job that has no shim that could migrate it.
+async fn shim_obstacle(job: &LocalJob, Participants { job: name, target, .. }: &Participants) -> Option<Obstacle> {
+    if job.ended().is_some() && job.restart_at_ms().is_some() {
+        let remedy = format!(
+            "wait until it runs, or start it on the target: migd stop {name} && migd start {name} --on {target}"
+        );
+        return Some(Obstacle::new("restarting", "the job has exited and waits to be restarted").remedy(remedy));
+    }
+    job.shim().require_supported().await.err().map(Obstacle::from)
 }
 
 /// The obstacle of a migration after which a job with automatic failover could no longer fail over.
@@ -161,28 +142,14 @@ pub(crate) async fn check(
     storage.close_sockets.extend(options.close_sockets.iter().cloned());
     storage.close_sockets.sort();
     storage.close_sockets.dedup();
-    if job.ended().is_some() && job.restart_at_ms().is_some() {
+    if let Some(obstacle) = shim_obstacle(job, &participants).await {
         let mut report = report(&participants.job, &participants.source, &participants.target, &Survey::default());
-        let Participants { job: name, target, .. } = &participants;
-        let remedy = format!(
-            "wait until it runs, or start it on the target: migd stop {name} && migd start {name} --on {target}"
-        );
-        report
-            .obstacles
-            .push(Obstacle::new("restarting", "the job has exited and waits to be restarted").remedy(remedy));
+        report.obstacles.push(obstacle);
         let record = locate::record(&node.store, job.id()).await?;
-        return Ok(Checked {
-            report,
-            record,
-            storage,
-            shim: Shim::Current,
-            departure: None,
-            store_latency: None,
-            after_copy: None,
-        });
+        return Ok(Checked { report, record, storage, departure: None, store_latency: None, after_copy: None });
     }
-    let (record, surveyed) = tokio::join!(locate::record(&node.store, job.id()), survey(job, &storage, &target.name));
-    let (record, (survey, shim)) = (record?, surveyed?);
+    let (record, survey) = tokio::join!(locate::record(&node.store, job.id()), survey(job, &storage));
+    let (record, survey) = (record?, survey?);
     let mut report = report(&participants.job, &participants.source, &participants.target, &survey);
     report.obstacles.extend(invalid.or_else(|| failover_obstacle(job, &record, &storage, options, &participants)));
     tcp_engine::check_switch(job, options, &survey, &mut report);
@@ -190,10 +157,7 @@ pub(crate) async fn check(
     if constraints.pin {
         report.obstacles.push(participants.obstacle(Reason::Constraint(Violation::Pinned)));
     }
-    if !survey.applies_limits {
-        report.obstacles.extend(limits::refuse_for_old_shim(&node.limits(options)));
-    }
-    let mut checked = Checked { report, record, storage, shim, departure: None, store_latency: None, after_copy: None };
+    let mut checked = Checked { report, record, storage, departure: None, store_latency: None, after_copy: None };
     if constraints.pin || awaits_pages(&checked.report.obstacles) {
         return Ok(checked);
     }
@@ -204,53 +168,18 @@ pub(crate) async fn check(
             ..error
         }
     };
-    let features = node.peers.features(target.peer).await.map_err(unreachable)?;
-    if !features.has(Feature::Images) && checked.storage.has_images() {
-        checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(NO_CONTAINERS)));
-        return Ok(checked);
-    }
-    if let Some(obstacle) = tcp_engine::obstacle(job, &checked.record, options, &participants, features) {
+    node.peers.features(target.peer).await.map_err(unreachable)?;
+    if let Some(obstacle) = tcp_engine::obstacle(job, &checked.record, options, &participants) {
         checked.report.obstacles.push(obstacle);
         return Ok(checked);
     }
     let definition = tcp_engine::on_target(job, options);
-    if !features.has(Feature::Standby) && definition.as_ref().is_some_and(api::JobDefinition::needs_standby_support) {
-        checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(obstacles::NO_STANDBY)));
-    } else if !features.has(Feature::Settings)
-        && let Some(option) = definition.as_ref().and_then(api::JobDefinition::docker_option)
-    {
-        // That node can't decode some of these.
-        checked.report.obstacles.push(participants.obstacle(Reason::UnknownOption(option)));
-        return Ok(checked);
-    } else if !features.has(Feature::SharedPids) && definition.as_ref().is_some_and(api::JobDefinition::shares_pids) {
-        let reason = Reason::OldTarget("can't restore containers that share a PID namespace");
-        checked.report.obstacles.push(participants.obstacle(reason));
-    } else if !features.has(Feature::Balance) && !constraints.is_empty() {
-        checked.report.obstacles.push(participants.obstacle(Reason::OldTarget(obstacles::NO_CONSTRAINTS)));
-    } else if !features.has(Feature::Services)
-        && definition.as_ref().is_some_and(|definition| definition.essential_option().is_some())
-    {
-        let reason = Reason::OldTarget("can't keep the job's restart policy, stop options, health check or terminal");
-        checked.report.obstacles.push(participants.obstacle(reason));
-    } else if survey.has_network_rules && !features.has(Feature::Network) {
-        let reason = Reason::OldTarget("can't keep the job's published ports, access rules or translated connections");
-        checked.report.obstacles.push(participants.obstacle(reason));
-    } else if survey.needs_gateway
+    if survey.needs_gateway
         && let Some(failure) =
             gateway::commands::sync_node(&node.network, target).await?.and_then(|health| health.failure)
     {
         let reason = Reason::Fault(gateway::failure_finding(&target.name, &failure));
         checked.report.obstacles.push(participants.obstacle(reason));
-    }
-    if survey.has_exec && !features.has(Feature::Services) {
-        let reason = Reason::OldTarget("can't keep the running commands of migd exec");
-        let remedy = format!("wait until they have exited, or update migd on node {}", target.name);
-        checked.report.obstacles.push(participants.obstacle(reason).remedy(remedy));
-    }
-    if !features.has(Feature::Storage) {
-        let reason = check_legacy_target(&node.peers, job, target, features, &checked.storage, &survey).await?;
-        checked.report.obstacles.extend(reason.map(|reason| participants.obstacle(reason)));
-        return Ok(checked);
     }
     let relay_to = relay::relay_to(node, &checked.record, options.sockets).await?;
     let offer = MoveOffer {
@@ -272,9 +201,6 @@ pub(crate) async fn check(
     let admission =
         async { node.peers.request_within(target.peer, request, LAUNCH_TIMEOUT).await.map_err(unreachable) };
     let plan = async {
-        if checked.storage.mounts.is_empty() && survey.files.is_empty() && shim != Shim::Current {
-            return Ok(Ok(None));
-        }
         let needs_files_closed = checked.storage.volumes().next().is_some()
             || survey
                 .files
@@ -297,7 +223,7 @@ pub(crate) async fn check(
         let planned = departure
             .with(|planner| (planner.plan(files), planner.disk_bytes(), planner.notes.clone(), planner.file_plan()));
         let planned = planned.await?;
-        Ok::<_, ApiError>(Ok(Some((departure, planned))))
+        Ok::<_, ApiError>(Ok((departure, planned)))
     };
     let (admission, plan) = tokio::join!(admission, plan);
     let Admission { obstacles, mut mismatches, avoided_by, store_latency, socket_memory_max, notes } = admission?;
@@ -314,13 +240,10 @@ pub(crate) async fn check(
         let reason = Reason::SocketMemory { bytes: survey.socket_memory_bytes, max_bytes };
         checked.report.obstacles.push(participants.obstacle(reason));
     }
-    let plan = plan?.unwrap_or_else(|obstacle| {
-        checked.report.obstacles.push(obstacle);
-        None
-    });
+    let plan = plan?.map_err(|obstacle| checked.report.obstacles.push(obstacle)).ok();
     if let Some((departure, (mut obstacles, disk_bytes, notes, plan))) = plan {
         if is_half_read(&obstacles) {
-            obstacles = resurvey(job, &departure, &checked.storage, &target.name).await?;
+            obstacles = resurvey(job, &departure, &checked.storage).await?;
         }
         let is_copied = |program: &str| plan.copies(std::path::Path::new(program));
         mismatches.retain(|mismatch| !matches!(mismatch, Mismatch::MissingProgram { path, .. } if is_copied(path)));
@@ -362,11 +285,10 @@ pub(crate) async fn resurvey(
     job: &LocalJob,
     departure: &Departure,
     storage: &JobStorage,
-    target: &str,
 ) -> Result<Vec<Obstacle>, ApiError> {
     let deadline = tokio::time::Instant::now() + HALF_READ_TIMEOUT;
     loop {
-        let files = survey(job, storage, target).await?.0.files;
+        let files = survey(job, storage).await?.files;
         let obstacles = departure.with(|planner| planner.add(files)).await?;
         if !is_half_read(&obstacles) || tokio::time::Instant::now() > deadline {
             return Ok(obstacles);
@@ -394,49 +316,11 @@ pub(crate) fn is_momentary(obstacle: &Obstacle) -> bool {
 ///
 /// # Errors
 /// If the shim doesn't respond.
-pub(crate) async fn survey(job: &LocalJob, storage: &JobStorage, target: &str) -> Result<(Survey, Shim), ApiError> {
-    let survey = job.shim().survey(covering(storage)).await;
-    if !matches!(survey, Ok(Some(_))) && job.status().phase != Phase::Running {
-        return Err(ApiError::new(
-            ErrorKind::Conflict,
-            format!("job {} is starting, is migrating or has exited", job.label()),
-        ));
-    }
-    let confinement = dropped_label(job).await?;
-    if let Some(mut survey) = survey? {
-        survey.obstacles.extend(confinement);
-        return Ok((survey, Shim::Current));
-    }
-    let status = job.shim().status().await;
-    let mut survey = survey_of_inspection(&job.shim().inspect().await.unwrap_or_default(), target);
-    survey.obstacles.extend(confinement);
-    // A shim of release 0.1.0 lists no files, and can't wait for their last round.
-    if let Some(listed) = job.shim().open_files().await? {
-        let shim = status?.shim_pid;
-        let held = tokio::task::spawn_blocking(move || legacy_files::held(shim, listed)).await;
-        survey.files = held.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
-    }
-    Ok((survey, Shim::Earlier))
-}
-
-/// The obstacle of a confined job whose shim is of a release that ignores security labels.
-async fn dropped_label(job: &LocalJob) -> Result<Option<Obstacle>, ApiError> {
-    if job.shim().features().await.is_none_or(|features| features.has(Feature::FileIdentity)) {
-        return Ok(None);
-    }
-    let shim = job.shim().status().await?.shim_pid;
-    let find = move || {
-        let proc = sys::proc::Proc::own();
-        let label = |process: i32| checkpoint::distinct_label(&proc, process.unsigned_abs(), shim).transpose();
-        legacy_files::descendants(shim)?.into_iter().find_map(label).transpose()
-    };
-    let label = tokio::task::spawn_blocking(find).await.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
-    let name = &job.file.spec.name;
-    Ok(label.map(|label| {
-        let cause = format!("the job's shim is of an older release, which would drop its security label {label}");
-        Obstacle::new("old_shim", cause)
-            .remedy(format!("restart it with a new shim: migd stop {name} && migd start {name}"))
-    }))
+pub(crate) async fn survey(job: &LocalJob, storage: &JobStorage) -> Result<Survey, ApiError> {
+    job.shim().survey(covering(storage)).await.map_err(|error| match job.status().phase {
+        Phase::Running => error,
+        _ => ApiError::new(ErrorKind::Conflict, format!("job {} is starting, is migrating or has exited", job.label())),
+    })
 }
 
 /// A plan that covers only the job's mounts.
@@ -448,62 +332,10 @@ pub(crate) fn covering(storage: &JobStorage) -> FilePlan {
     plan
 }
 
-/// Builds a survey from the `migd inspect` output of a shim of an earlier release.
-fn survey_of_inspection(detail: &serde_json::Value, target: &str) -> Survey {
-    let reasons = detail["stay_reasons"].as_array().into_iter().flatten().filter_map(|reason| reason.as_str());
-    Survey {
-        obstacles: reasons.map(|reason| legacy_obstacles::obstacle(reason, target)).collect(),
-        memory_bytes: detail["memory_bytes"].as_u64().unwrap_or(0),
-        ..Default::default()
-    }
-}
-
 fn report(job: &str, from: &str, to: &str, survey: &Survey) -> MigrationCheck {
     let mut report = MigrationCheck::default();
     (report.job, report.from, report.to) = (job.to_owned(), from.to_owned(), to.to_owned());
     (report.obstacles, report.memory_bytes) = (survey.obstacles.clone(), survey.memory_bytes);
     report.notes.clone_from(&survey.process_warnings);
     report
-}
-
-/// Checks a target of an earlier release. It doesn't support volumes, and assumes that equal inode numbers mean the
-/// same file. A job that writes to files may migrate to it only if they are proven to be on shared storage.
-async fn check_legacy_target(
-    peers: &Peers,
-    job: &LocalJob,
-    target: &NodeAddress,
-    features: Features,
-    storage: &JobStorage,
-    survey: &Survey,
-) -> Result<Option<Reason>, ApiError> {
-    if job.spec().isolation.limits != api::Limits::default() && !features.has(Feature::Isolation) {
-        return Ok(Some(Reason::OldTarget("can't limit jobs")));
-    }
-    if !storage.mounts.is_empty() {
-        return Ok(Some(Reason::OldTarget("takes no jobs with volumes or private directories")));
-    }
-    let files = survey.files.clone();
-    let directories =
-        tokio::task::spawn_blocking(move || data_directories(&files)).await.map_err(ApiError::internal)?;
-    // Release 0.1.0 doesn't support the proof.
-    if directories.is_empty() || !features.has(Feature::Checkpoints) {
-        return Ok(None);
-    }
-    let (mut link, _) = connection::open(peers, target, request::Files).await?;
-    let proof = tokio::task::spawn_blocking(move || {
-        directories.iter().all(|directory| volumes::is_shared(&mut link, directory))
-    });
-    Ok((!proof.await.map_err(ApiError::internal)?).then_some(Reason::OldTarget("can't take the job's files safely")))
-}
-
-/// The directories of the files that the job writes to. Logs are left out, because they may continue in another file.
-fn data_directories(files: &[HeldFile]) -> BTreeSet<PathBuf> {
-    let is_read = |log: &HeldFile| files.iter().any(|file| file.path == log.path && file.usage <= Usage::Read);
-    let written = files.iter().filter(|file| match file.usage {
-        Usage::Write => true,
-        Usage::Append => is_read(file) || !paths::is_log(&file.path),
-        Usage::Output => is_read(file),
-        _ => false,
-    });
-    written.filter_map(|file| Some(file.path.parent()?.to_owned())).collect()
 }

@@ -9,7 +9,7 @@ use cluster_addr::JobRecord;
 use daemon_node::node::registry::Registry;
 use daemon_node::node::shim_link::{self, Link};
 use daemon_node::node::{Node, locate};
-use daemon_node::peer::{PeerStream, Peers, protocol, request};
+use daemon_node::peer::{PeerStream, protocol, request};
 use daemon_node::task::boxed;
 
 /// The node to which the target of a migration needs a relay connection; `None` if the sockets migrate with the
@@ -60,7 +60,6 @@ pub(crate) async fn connect(
 #[boxed]
 pub async fn serve_relay(
     jobs: &Registry,
-    peers: &Peers,
     mut stream: PeerStream,
     id: &str,
     from: NodeAddress,
@@ -68,9 +67,10 @@ pub async fn serve_relay(
 ) -> io::Result<()> {
     let handed = async {
         let job = locate::local(jobs, id)?;
+        job.shim().require_supported().await?;
         let link = Link::of(&stream).map_err(ApiError::internal)?;
         let request = ShimRequest::Line { from, epoch };
-        let shim = shim_link::request(&job.paths.socket(), request, vec![link], peers.trust.expelled()).await;
+        let shim = shim_link::request(&job.paths.socket(), request, vec![link]).await;
         let mut shim = shim.map_err(ApiError::internal)?;
         let reply = shim.receive::<Reply<()>>().await.map_err(ApiError::internal)?;
         reply.map_or_else(|| Err(ApiError::internal("the job's shim has exited")), Result::from)

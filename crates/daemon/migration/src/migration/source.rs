@@ -11,7 +11,7 @@ use std::time::Duration;
 use api::{
     ApiError, Checker, DepartureRequest, ErrorKind, FilePlan, ImageRef, MigrationEvent, MigrationLimits,
     MigrationOptions, MigrationOutcome, MigrationRecord, MovePhase, MoveSummary, NodeAddress, Obstacle, Rates,
-    ShimRequest, SocketPlacement, Usage,
+    SocketPlacement,
 };
 use cluster_addr::JobId;
 use cluster_addr::records::IN_FILE;
@@ -20,7 +20,7 @@ use daemon_node::node::locate::{self, Located};
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::node::shim_link::{self, Link};
 use daemon_node::peer::protocol::{MoveOffer, OfferResponse};
-use daemon_node::peer::{Feature, Features, Peers, request};
+use daemon_node::peer::{Peers, request};
 use daemon_node::task::{self, boxed};
 use daemon_storage::containers::distribution;
 use daemon_storage::leaving::Leaving;
@@ -33,10 +33,10 @@ use tokio::time::Instant;
 
 use super::context::MigrationContext;
 use super::limits::{self, Allowance};
-use super::preflight::{self, Checked, Shim};
+use super::preflight::{self, Checked};
 use super::retry::Retries;
 use super::target::CLEANUP_TIMEOUT;
-use super::{checkpoint_link, forward, legacy_obstacles, relay, tcp_engine, trail};
+use super::{checkpoint_link, forward, relay, tcp_engine, trail};
 use crate::monitor::recorder::Recording;
 
 /// How long the target may take to prepare a shim.
@@ -261,13 +261,15 @@ impl Migration<'_> {
         retries: &mut Retries,
     ) -> Result<MigrationOutcome, ApiError> {
         let _for_shim = self.node.peers.connect_ahead(self.target.peer);
-        let Checked { report, record, storage, shim, departure, store_latency, after_copy } = tokio::select! {
+        let Checked { report, record, storage, departure, store_latency, after_copy } = tokio::select! {
             checked = preflight::check(self.node, self.job, &self.target, options) => checked?,
             obstacle = self.allowance.exhausted() => return Ok(MigrationOutcome::aborted("check", vec![obstacle])),
         };
-        if !report.obstacles.iter().all(preflight::is_momentary) || preflight::awaits_pages(&report.obstacles) {
+        let may_begin =
+            report.obstacles.iter().all(preflight::is_momentary) && !preflight::awaits_pages(&report.obstacles);
+        let Some(mut departure) = departure.filter(|_| may_begin) else {
             return Ok(MigrationOutcome::refused(report.obstacles));
-        }
+        };
         self.end_writers().await?;
         self.allowance.reserve_for_store(store_latency);
         attach::record(&self.node.storage, self.job, &storage).await?;
@@ -284,9 +286,6 @@ impl Migration<'_> {
         let trail = trail::for_departure(&self.node.jobs, self.job, &self.node.name);
         let offer =
             MoveOffer { spec, record, source, relay_to, migration, storage, definition, restarts, state, trail };
-        let Some(mut departure) = departure else {
-            return self.hand_over(offer, options.sockets, shim, preflight::covering(&self.job.storage())).await;
-        };
         departure.register(self.job.id());
         let begun_copying = Instant::now();
         let is_stuck = async {
@@ -308,7 +307,7 @@ impl Migration<'_> {
         }
         let is_outdated = begun_copying.elapsed() > LONG_COPY;
         let leaving = Leaving::begin(&self.node.storage, &offer.storage).await;
-        let mut outcome = self.with_files(&departure, offer, options.sockets, shim, is_outdated, retries).await;
+        let mut outcome = self.with_files(&departure, offer, options.sockets, is_outdated, retries).await;
         let is_committed = self.job.departure_state().borrow().is_committed;
         match &mut outcome {
             Ok(MigrationOutcome::Moved(summary)) => {
@@ -390,14 +389,13 @@ impl Migration<'_> {
         departure: &Departure,
         offer: MoveOffer,
         sockets: SocketPlacement,
-        shim: Shim,
         mut is_outdated: bool,
         retries: &mut Retries,
     ) -> Result<MigrationOutcome, ApiError> {
         let epoch = self.job.status().epoch;
         loop {
             let mut obstacles = match is_outdated {
-                true => preflight::resurvey(self.job, departure, &offer.storage, &self.target.name).await?,
+                true => preflight::resurvey(self.job, departure, &offer.storage).await?,
                 false => Vec::new(),
             };
             if obstacles.is_empty() {
@@ -407,7 +405,7 @@ impl Migration<'_> {
                 return Ok(self.refused_files(obstacles));
             }
             let (storage, plan) = departure.with(|planner| (planner.storage.clone(), planner.file_plan())).await?;
-            let outcome = self.hand_over(MoveOffer { storage, ..offer.clone() }, sockets, shim, plan).await?;
+            let outcome = self.hand_over(MoveOffer { storage, ..offer.clone() }, sockets, plan).await?;
             let found = outcome.obstacles();
             let is_of_job =
                 |obstacle: &Obstacle| preflight::is_momentary(obstacle) && obstacle.code != "files_not_copied";
@@ -424,19 +422,21 @@ impl Migration<'_> {
         &self,
         offer: MoveOffer,
         sockets: SocketPlacement,
-        shim: Shim,
         plan: FilePlan,
     ) -> Result<MigrationOutcome, ApiError> {
         if let Some(obstacle) = self.allowance.obstacle() {
             return Ok(MigrationOutcome::aborted("check", vec![obstacle]));
         }
         match self::offer(&self.node.peers, &self.target, offer).await? {
-            Ok(link) => self.run_shim(link, sockets, shim, plan).await,
+            Ok(link) => self.run_shim(link, sockets, plan).await,
             Err(obstacles) => Ok(MigrationOutcome::refused(obstacles)),
         }
     }
 
     async fn move_to_file(&self, at: &NodeAddress, ticket: u64) -> Result<MigrationOutcome, ApiError> {
+        if let Err(outdated) = self.job.shim().require_supported().await {
+            return Ok(MigrationOutcome::refused(vec![outdated.into()]));
+        }
         let record = locate::record(&self.node.store, self.job.id()).await?;
         if let Some(obstacle) = checkpoint_link::obstacle(self.job, &record) {
             return Ok(MigrationOutcome::refused(vec![obstacle]));
@@ -448,15 +448,7 @@ impl Migration<'_> {
         plan.checks_identity = true;
         *self.job.snapshot() = None;
         attach::blocking(&self.node.storage, move |node| snapshot::sync(&node.volumes, &storage)).await?;
-        let status = self.job.shim().status().await;
-        let shim = if status.is_ok_and(|status| Features::of_shim(&status).has(Feature::Storage)) {
-            Shim::Current
-        } else {
-            Shim::Earlier
-        };
-        let plan = if shim == Shim::Current { plan } else { FilePlan::default() };
-        self.run_shim(checkpoint_link::connect(&self.node.peers, at, ticket).await?, SocketPlacement::Along, shim, plan)
-            .await
+        self.run_shim(checkpoint_link::connect(&self.node.peers, at, ticket).await?, SocketPlacement::Along, plan).await
     }
 
     /// Tells the job's shim to migrate the job over `link`, and forwards its progress.
@@ -464,7 +456,6 @@ impl Migration<'_> {
         &self,
         link: Link,
         sockets: SocketPlacement,
-        shim: Shim,
         plan: FilePlan,
     ) -> Result<MigrationOutcome, ApiError> {
         let lost = |what: &str| {
@@ -475,49 +466,13 @@ impl Migration<'_> {
             .hint("`migd ps` shows where the job runs")
         };
         let (target, epoch, socket) = (self.target.clone(), self.job.status().epoch, self.job.paths.socket());
-        let connection = match shim {
-            Shim::Current => {
-                shim_link::depart(&socket, link, |link| DepartureRequest::Depart {
-                    target,
-                    epoch,
-                    sockets,
-                    plan: Box::new(plan),
-                    link,
-                    limits: Box::new(self.allowance.remaining()),
-                })
-                .await
-            }
-            Shim::Earlier => {
-                let request = match plan.has_last_round && sockets == SocketPlacement::Along {
-                    true => {
-                        let settled =
-                            plan.settled.iter().filter(|file| file.usage != Usage::Library).map(|file| &file.path);
-                        let files =
-                            plan.copied.iter().chain(settled).map(|path| path.to_string_lossy().into_owned()).collect();
-                        ShimRequest::MoveOutWithFiles { target, epoch, files }
-                    }
-                    false if plan.copied.is_empty() => ShimRequest::MoveOut { target, epoch, sockets },
-                    false => {
-                        let obstacle = Obstacle::new(
-                            "old_shim",
-                            "the job's shim is of an earlier release, which can't copy files while the \
-                             sockets stay on the source",
-                        );
-                        return Ok(MigrationOutcome::refused(vec![
-                            obstacle.remedy("leave out --sockets home".to_owned()),
-                        ]));
-                    }
-                };
-                shim_link::request(&socket, request, vec![link], self.node.peers.trust.expelled()).await
-            }
-        };
+        let (plan, limits) = (Box::new(plan), Box::new(self.allowance.remaining()));
+        let request = |link| DepartureRequest::Depart { target, epoch, sockets, plan, link, limits };
+        let connection = shim_link::depart(&socket, link, request).await;
         let mut connection = connection.map_err(|error| lost(&format!("did not respond ({error})")))?;
         loop {
             match connection.receive::<MigrationEvent>().await {
-                Ok(Some(MigrationEvent::Done(mut outcome))) => {
-                    legacy_obstacles::complete(&mut outcome, &self.target.name);
-                    return Ok(self.conclude(outcome));
-                }
+                Ok(Some(MigrationEvent::Done(outcome))) => return Ok(self.conclude(outcome)),
                 Ok(Some(MigrationEvent::Failed(error))) => return Err(error),
                 Ok(Some(progress)) => {
                     if matches!(&progress, MigrationEvent::Progress { phase, .. } if phase == MigrationEvent::POST_COPY)
@@ -605,10 +560,8 @@ pub(crate) async fn offer(
         Ok(Err(error)) => return Err(silent(error.to_string())),
         Err(_) => return Err(silent(format!("no response within {} s", OFFER_TIMEOUT.as_secs()))),
     };
-    if let OfferResponse::Refused { reasons, obstacles } = response {
-        let mut refusal = MigrationOutcome::Refused { reasons, obstacles };
-        legacy_obstacles::complete(&mut refusal, &target.name);
-        return Ok(Err(refusal.obstacles().to_vec()));
+    if let OfferResponse::Refused { obstacles, .. } = response {
+        return Ok(Err(obstacles));
     }
     // Only the shim may keep the connection open; otherwise the target would not notice if the shim died.
     Link::of(&connection.stream).map(Ok).map_err(ApiError::internal)

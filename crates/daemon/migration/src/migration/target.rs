@@ -54,7 +54,7 @@ pub async fn admit(node: &Arc<MigrationContext>, offer: &MoveOffer, needs: Vec<u
     };
     let (storage, job, target) = (offer.storage.clone(), offer.spec.name.clone(), node.name.clone());
     let found = tokio::task::spawn_blocking(move || match needs.as_slice() {
-        // Shims of earlier releases send no requirements.
+        // A shim can't build the offer of a job that has obstacles.
         [] => Ok(Default::default()),
         needs => checkpoint::Offer::from_bytes(needs).map(|needs| {
             (needs.mismatches(), needs.rejected_sysctls(), super::libraries::obstacle(&needs, &storage, &job, &target))
@@ -123,7 +123,7 @@ pub async fn take(node: &Arc<MigrationContext>, mut stream: PeerStream, offer: M
     let links = std::iter::once(Link::of(&stream)?).chain(line).collect();
     drop(stream);
     let request = ShimRequest::Receive { source: offer.source };
-    let mut shim = shim_link::request(&job.paths.socket(), request, links, node.peers.trust.expelled()).await?;
+    let mut shim = shim_link::request(&job.paths.socket(), request, links).await?;
     match shim.receive::<Reply<()>>().await? {
         Some(Reply::Ok(())) => Ok(()),
         Some(Reply::Error(error)) => Err(std::io::Error::other(error)),
@@ -187,7 +187,7 @@ async fn prepare(node: &Arc<MigrationContext>, offer: &MoveOffer) -> Result<(Arc
     Ok((started.await.map_err(Reason::Failed)?, Some(claim)))
 }
 
-/// The state with which a job arrives. Checkpoint files and earlier releases send none.
+/// The state with which a job arrives. A checkpoint file has none.
 fn arriving_state(node: &Node, offer: &MoveOffer) -> State {
     let mut state = offer.state.unwrap_or_else(|| {
         let mut state = State::default();
@@ -206,14 +206,9 @@ async fn catch_up(
     definition: Option<JobDefinition>,
     storage: StorageFile,
 ) -> Result<(), ApiError> {
+    job.shim().require_supported().await?;
     if spec.isolation.limits != job.spec().isolation.limits {
-        job.shim().set_limits(spec.isolation.limits).await?.ok_or_else(|| {
-            ApiError::new(
-                ErrorKind::Conflict,
-                "the shim on its home node is of an older release, which can't change limits",
-            )
-            .hint(format!("migd stop {0} && migd start {0}", spec.name))
-        })?;
+        job.shim().set_limits(spec.isolation.limits).await?;
     }
     let edit = |description: &mut Description| {
         description.definition = definition.map(Arc::new).or(description.definition.take());

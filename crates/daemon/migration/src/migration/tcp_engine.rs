@@ -8,8 +8,7 @@ use std::time::Duration;
 use api::{JobDefinition, MigrationCheck, MigrationOptions, Obstacle, SocketPlacement, Survey, TcpEngine};
 use cluster_addr::{JobId, JobRecord};
 use daemon_node::node::registry::LocalJob;
-use daemon_node::obstacles::{NO_KERNEL_TCP, Participants, Reason};
-use daemon_node::peer::{Feature, Features};
+use daemon_node::obstacles::Participants;
 use daemon_node::store::handle::Store;
 use daemon_node::store::stored_definition::StoredDefinition;
 
@@ -61,7 +60,6 @@ pub fn obstacle(
     record: &JobRecord,
     options: &MigrationOptions,
     participants: &Participants,
-    target_features: Features,
 ) -> Option<Obstacle> {
     let Participants { job: name, target, .. } = participants;
     let is_kernel_on_target = options.tcp.unwrap_or(job.tcp_engine()) == TcpEngine::Kernel;
@@ -85,15 +83,5 @@ pub fn obstacle(
             "the job comes from an older release of migd, and has no definition that could record --tcp kernel";
         return Some(Obstacle::new("no_definition", message).remedy(participants.use_user_tcp()));
     }
-    let remedy = format!("update migd on node {target}, or {}", participants.use_user_tcp());
-    (!target_features.has(Feature::KernelTcp))
-        .then(|| participants.obstacle(Reason::OldTarget(NO_KERNEL_TCP)).remedy(remedy))
-}
-
-/// The obstacle for a source node of an older release, if it would ignore a switch.
-pub fn refuse_for_old_node(node: &str, features: Features, options: &MigrationOptions) -> Option<Obstacle> {
-    (options.tcp == Some(TcpEngine::Kernel) && !features.has(Feature::KernelTcp)).then(|| {
-        Obstacle::new("old_source", format!("node {node} runs an older release of migd, which {NO_KERNEL_TCP}"))
-            .remedy(format!("update migd on node {node}, or leave out --tcp kernel"))
-    })
+    None
 }

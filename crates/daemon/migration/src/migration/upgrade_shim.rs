@@ -48,6 +48,7 @@ async fn renew(
             ApiError::new(ErrorKind::Invalid, message).hint(format!("migd move {} best --tcp {engine}", job.name))
         );
     }
+    local.shim().require_supported().await?;
     let view = local.view().await;
     let Some(JobView { shim_release: Some(release), .. }) = view else {
         return Err(ApiError::new(ErrorKind::Invalid, format!("job {} is on node {} already", job.label(), node.name)));

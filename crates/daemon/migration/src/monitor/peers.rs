@@ -8,7 +8,7 @@ use daemon_node::node::Node;
 use daemon_node::node::events::Reader;
 use daemon_node::node::members::Member;
 use daemon_node::peer::request::{self, MonitorRequest};
-use daemon_node::peer::{Feature, PeerStream, Request, protocol};
+use daemon_node::peer::{PeerStream, Request, protocol};
 use daemon_node::task::boxed;
 
 use super::context::MonitorContext;
@@ -31,9 +31,6 @@ pub(crate) async fn ask<Q: Request>(
         return Err(format!("node {name} has not responded for {} s", heard.elapsed().as_secs()));
     }
     let silent = |error| format!("node {name} does not respond: {error}");
-    if !node.peers.supports(peer, Feature::Balance).await.map_err(silent)? {
-        return Err(format!("node {name} runs a release without history and events"));
-    }
     node.peers.request_within(peer, request, limit).await.map_err(silent)
 }
 

@@ -13,7 +13,6 @@ use host::paths::JobPaths;
 use lifecycle::{Intent, State};
 use serde::{Deserialize, Serialize};
 
-use super::compat;
 use super::description::Description;
 
 /// The extension of a directory that is being deleted.
@@ -53,7 +52,7 @@ impl Saved {
                 // Earlier releases recorded the volumes that a migration added only in `storage.json`.
                 let has_storage = storage.storage != JobStorage::default();
                 definition.iter_mut().filter(|_| has_storage).for_each(|it| it.set_storage(&storage.storage));
-                compat::read_state(paths, &file, restore).map(|(state, last_exit)| StateFile { state, last_exit })
+                crate::stored::job_state(paths, &file, restore).map(|(state, last_exit)| StateFile { state, last_exit })
             }
             bytes => bytes.and_then(|bytes| api::frame::decode(&bytes)),
         };

@@ -15,7 +15,7 @@ use super::Node;
 use super::containers::{Part, qualify};
 use super::handle::Reservation;
 use super::registry::{LocalJob, Phase, Registry};
-use crate::peer::{Feature, request};
+use crate::peer::request;
 use crate::store::census::Census;
 use crate::store::handle::Store;
 use crate::store::job_cache::JobCache;
@@ -176,7 +176,7 @@ async fn find_idle(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError
     {
         return Ok(found);
     }
-    // Nodes of earlier releases publish no manifests, and a node that was lost keeps the jobs that were replaced.
+    // A node that has not registered may have jobs without manifests, and one that was lost keeps the jobs that were replaced.
     let (mut views, silent) = query_all_nodes(node).await;
     views.retain(|view| view.state == JobState::Exited && entries.iter().all(|entry| entry.id != view.id));
     entries.extend(selectable(views, selector));
@@ -303,9 +303,7 @@ pub async fn await_name(node: &Node, name: &str, own: &JobId) {
     }
     let owner =
         node.members.all().into_iter().find(|member| member.record.name == holder.owner.node && member.is_alive());
-    if let Some(peer) = owner.map(|member| member.record.peer)
-        && node.peers.supports(peer, Feature::Services).await.unwrap_or(false)
-    {
+    if let Some(peer) = owner.map(|member| member.record.peer) {
         // After an error the name may be taken, which the store then reports.
         let _ = node.peers.request_without_timeout(peer, request::AwaitRelease { id: holder.id.into() }).await;
     }

@@ -47,7 +47,7 @@ pub struct Pings {
     /// Whether gossip has contradicted the result of the last one.
     pub has_news: bool,
     /// The digest in the last response, if there was a response.
-    digest: Option<Option<u32>>,
+    digest: Option<u32>,
 }
 
 impl Member {
@@ -60,7 +60,7 @@ impl Member {
     pub fn silence(&self) -> Option<Duration> {
         let unseen = self.last_seen?.elapsed();
         // If this node is cut off, the budget of pings would take long to find that all others are gone.
-        let has_expired = unseen > balance::gossip::EXPIRY && !self.is_of_earlier_release();
+        let has_expired = unseen > balance::gossip::EXPIRY;
         Some(match self.pings.unanswered_since {
             _ if !self.pings.is_sampled || has_expired => unseen,
             Some(since) => unseen.min(since.elapsed() + TIMING.heartbeat_interval),
@@ -78,13 +78,8 @@ impl Member {
         self.silence().is_some_and(|silence| silence < TIMING.heartbeat_interval + TIMING.heartbeat_timeout)
     }
 
-    /// Whether the node is known to run a release without gossip.
-    pub fn is_of_earlier_release(&self) -> bool {
-        self.pings.digest == Some(None)
-    }
-
     /// Records the response to a ping.
-    pub fn note_response(&mut self, at: Instant, digest: Option<u32>) {
+    pub fn note_response(&mut self, at: Instant, digest: u32) {
         self.last_seen = Some(at);
         self.pings =
             Pings { last: Some(at), digest: Some(digest), is_sampled: self.pings.is_sampled, ..Pings::default() };
@@ -104,7 +99,7 @@ impl Member {
         }
         // A node updates the digest in its gossip once per heartbeat.
         let is_later = self.pings.last.is_some_and(|pinged| at > pinged + TIMING.heartbeat_interval);
-        self.pings.has_news |= is_later && !(is_reachable && self.pings.digest == Some(Some(digest)));
+        self.pings.has_news |= is_later && !(is_reachable && self.pings.digest == Some(digest));
     }
 }
 
@@ -263,10 +258,9 @@ impl Members {
     }
 
     /// Records that a node has just responded to a ping.
-    pub(crate) fn note_response(&self, name: &str, digest: Option<u32>) {
+    pub(crate) fn note_response(&self, name: &str, digest: u32) {
         let is_large = self.is_large();
         self.update(name, |member| {
-            self.note_change(member.is_of_earlier_release() != digest.is_none());
             member.note_response(Instant::now(), digest);
             member.pings.is_sampled = is_large;
         });

@@ -13,7 +13,6 @@
 //! | [`events`] | this node's latest events |
 
 pub mod cluster_file;
-mod compat;
 pub mod containers;
 pub mod description;
 pub mod events;

@@ -7,7 +7,6 @@ use api::{ApiError, Connection, ErrorKind, PauseRequest, Reply};
 
 use super::registry::LocalJob;
 use super::shim_client::SHIM_TIMEOUT;
-use crate::peer::Feature;
 
 /// The shim resumes the job after this time, whatever the daemon does.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
@@ -30,10 +29,7 @@ impl LocalJob {
             let is_idle = starts() == before && !may_restart && self.handle.status().has_exited;
             return if is_idle { Ok(result) } else { Err(failed(&"it is starting")) };
         }
-        if self.shim().features().await.is_some_and(|features| !features.has(Feature::Standby)) {
-            let remedy = format!("a migration starts a new shim: migd move {} NODE", self.file.spec.name);
-            return Err(failed(&"its shim is of an older release").hint(remedy));
-        }
+        self.shim().require_supported().await?;
         let mut connection = Connection::connect(&self.paths.socket()).await.map_err(|error| failed(&error))?;
         let request = PauseRequest::Pause { timeout_ms: PAUSE_MAX.as_secs() * 1000 };
         confirm(&mut connection, &request).await.map_err(|error| failed(&error))?;

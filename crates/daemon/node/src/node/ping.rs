@@ -34,23 +34,23 @@ pub fn pong(node: &Node, links: Option<NodeLinks>) -> Pong {
     Pong {
         node: node.name.clone(),
         version: env!("CARGO_PKG_VERSION").into(),
-        load: Some(load),
-        has_etcd: Some(node.store.etcd_member().is_installed()),
-        etcd: Some(node.store.etcd_member().report()),
-        digest: Some(digest(links.as_ref(), restored.as_ref().map(|restore| restore.at_ms))),
+        load,
+        has_etcd: node.store.etcd_member().is_installed(),
+        etcd: node.store.etcd_member().report(),
+        digest: digest(links.as_ref(), restored.as_ref().map(|restore| restore.at_ms)),
         links,
         restored,
     }
 }
 
-/// A node's load; `None` if it doesn't respond or its release doesn't report load.
+/// A node's load; `None` if it doesn't respond.
 #[boxed]
 pub async fn load(node: &Arc<Node>, name: &str) -> Option<Load> {
     if name == node.name {
-        return pong(node, None).load;
+        return Some(pong(node, None).load);
     }
     let peer = node.members.get(name)?.peer;
-    node.peers.request_within(peer, request::Ping, TIMING.heartbeat_timeout).await.ok()?.load
+    Some(node.peers.request_within(peer, request::Ping, TIMING.heartbeat_timeout).await.ok()?.load)
 }
 
 /// Pings all nodes. `links` are as for [`pong`].

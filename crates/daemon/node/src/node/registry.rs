@@ -1,8 +1,8 @@
 //! The jobs of this node: for each its driver, and a [`LocalJob`] for its latest run.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use api::{
@@ -42,6 +42,8 @@ pub struct LocalJob {
     pub paths: JobPaths,
     /// The job's driver.
     pub handle: JobHandle,
+    /// The version of the shim, once it was asked for.
+    pub(super) shim_version: OnceLock<String>,
     /// The shim's latest report, while it sends every change.
     pub report: Mutex<Option<ShimReport>>,
     /// The state of the job's storage when it was last examined.
@@ -88,6 +90,7 @@ impl LocalJob {
             paths: paths.job(&file.spec.id),
             file,
             handle,
+            shim_version: OnceLock::new(),
             report: Mutex::default(),
             storage_health: Mutex::default(),
             is_failover_blocked: AtomicBool::new(false),

@@ -1,6 +1,10 @@
 //! The requests to a job's shim that have a single response, each with its type.
 //!
 //! All fail with [`ErrorKind::Unavailable`] if the shim doesn't respond, or with the error in its response.
+//!
+//! A shim outlives upgrades of its daemon, so it may be too old for this release. Its job must not suffer from that:
+//! the shim still gets the requests that keep the job running, reachable and listed, or that signal it. All others are
+//! refused by [`ShimClient::require_supported`], before they are sent.
 
 use std::io;
 use std::time::Duration;
@@ -10,14 +14,14 @@ use api::sockets::SocketDescription;
 use api::upgrade::{UpgradeOptions, UpgradeRequest, UpgradeStatus};
 use api::{
     ApiError, DepartureRequest, ErrorKind, FilePlan, JobNetwork, Lease, LeaseRequest, Limits, LinkQuality,
-    MigrationLimits, OpenFile, Prediction, Reply, ShimReport, ShimRequest, ShimStatus, Survey, frame,
+    MigrationLimits, Prediction, Reply, ShimReport, ShimRequest, ShimStatus, Survey, frame,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::registry::LocalJob;
-use crate::peer::{Feature, Features};
+use crate::release::{self, OutdatedShim};
 use crate::task::boxed;
 
 /// Timeout of an ordinary request.
@@ -27,8 +31,6 @@ pub const SHIM_TIMEOUT: Duration = Duration::from_secs(5);
 const WORK_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Response<T> = Result<T, ApiError>;
-/// `None` if the shim is of a release that lacks the request.
-type IfSupported<T> = Response<Option<T>>;
 
 /// Sends requests to one shim. [`ShimRequest`], [`DepartureRequest`] and [`UpgradeRequest`] describe them.
 #[derive(Clone, Copy)]
@@ -39,6 +41,11 @@ impl LocalJob {
     pub fn shim(&self) -> ShimClient<'_> {
         ShimClient(self)
     }
+}
+
+/// The version of a shim. Only the first release doesn't report it.
+pub(super) fn shim_version(status: &ShimStatus) -> &str {
+    status.release.as_deref().unwrap_or("0.1.0")
 }
 
 impl ShimClient<'_> {
@@ -83,7 +90,7 @@ impl ShimClient<'_> {
 
     #[boxed]
     pub async fn rebind(&self) -> Response<()> {
-        self.request_within(WORK_TIMEOUT, &api::MountRequest::Rebind).await
+        self.request_if_supported(&api::MountRequest::Rebind).await
     }
 
     /// Acts on the added container with this name, or on the first one.
@@ -93,18 +100,18 @@ impl ShimClient<'_> {
     }
 
     #[boxed]
-    pub async fn set_limits(&self, limits: Limits) -> IfSupported<()> {
-        self.request_if(Feature::Services, &ShimRequest::SetLimits(limits)).await
+    pub async fn set_limits(&self, limits: Limits) -> Response<()> {
+        self.request_if_supported(&ShimRequest::SetLimits(limits)).await
     }
 
     #[boxed]
-    pub async fn set_network_policy(&self, policy: api::NetworkPolicy) -> IfSupported<()> {
-        self.request_if(Feature::Settings, &api::PolicyRequest::SetNetworkPolicy(policy)).await
+    pub async fn set_network_policy(&self, policy: api::NetworkPolicy) -> Response<()> {
+        self.request_if_supported(&api::PolicyRequest::SetNetworkPolicy(policy)).await
     }
 
     #[boxed]
-    pub async fn connections(&self) -> IfSupported<Option<u64>> {
-        self.request_if(Feature::Balance, &ShimRequest::Connections).await
+    pub async fn connections(&self) -> Response<Option<u64>> {
+        self.request_within(WORK_TIMEOUT, &ShimRequest::Connections).await
     }
 
     #[boxed]
@@ -118,55 +125,67 @@ impl ShimClient<'_> {
     }
 
     #[boxed]
-    pub async fn network(&self) -> IfSupported<JobNetwork> {
-        self.request_if(Feature::Network, &ShimRequest::Network).await
+    pub async fn network(&self) -> Response<Option<JobNetwork>> {
+        self.request_within(WORK_TIMEOUT, &ShimRequest::Network).await
     }
 
     #[boxed]
-    pub async fn open_files(&self) -> IfSupported<Vec<OpenFile>> {
-        self.request_if(Feature::Checkpoints, &ShimRequest::OpenFiles).await
+    pub async fn survey(&self, plan: FilePlan) -> Response<Survey> {
+        self.request_if_supported(&DepartureRequest::Survey(plan)).await
     }
 
     #[boxed]
-    pub async fn survey(&self, plan: FilePlan) -> IfSupported<Survey> {
-        self.request_if(Feature::Storage, &DepartureRequest::Survey(plan)).await
+    pub async fn predict(&self, link: LinkQuality, limits: MigrationLimits) -> Response<Prediction> {
+        self.request_if_supported(&DepartureRequest::Predict { link, limits }).await
     }
 
     #[boxed]
-    pub async fn predict(&self, link: LinkQuality, limits: MigrationLimits) -> IfSupported<Prediction> {
-        self.request_if(Feature::Limits, &DepartureRequest::Predict { link, limits }).await
+    pub async fn cancel_departure(&self) -> Response<()> {
+        self.request_within(WORK_TIMEOUT, &DepartureRequest::CancelDeparture).await
     }
 
     #[boxed]
-    pub async fn cancel_departure(&self) -> IfSupported<()> {
-        self.request_if(Feature::Limits, &DepartureRequest::CancelDeparture).await
+    pub async fn begin_upgrade(&self, options: UpgradeOptions) -> Response<UpgradeStatus> {
+        self.request_if_supported(&UpgradeRequest::BeginUpgrade(Box::new(options))).await
     }
 
     #[boxed]
-    pub async fn begin_upgrade(&self, options: UpgradeOptions) -> IfSupported<UpgradeStatus> {
-        self.request_if(Feature::Services, &UpgradeRequest::BeginUpgrade(Box::new(options))).await
-    }
-
-    #[boxed]
-    pub async fn follow_upgrade(&self, seen: UpgradeStatus) -> IfSupported<UpgradeStatus> {
-        self.request_if(Feature::Services, &UpgradeRequest::FollowUpgrade(Box::new(seen))).await
+    pub async fn follow_upgrade(&self, seen: UpgradeStatus) -> Response<UpgradeStatus> {
+        self.request_if_supported(&UpgradeRequest::FollowUpgrade(Box::new(seen))).await
     }
 
     /// Passes on a client's query without parsing it.
     #[boxed]
     pub async fn forward(&self, query: &Value) -> Response<Value> {
+        self.require_supported().await?;
         self.request(query).await
     }
 
-    /// `None` if the shim doesn't respond.
+    /// Refuses a shim that is older than the previous release. One that doesn't respond passes, so that the caller's
+    /// own request reports that.
     #[boxed]
-    pub async fn features(&self) -> Option<Features> {
-        let reported = self.0.report.lock().clone();
-        let report = match reported {
-            Some(report) => report,
-            None => self.report().await.ok()?,
+    pub async fn require_supported(&self) -> Result<(), OutdatedShim> {
+        let job = self.0;
+        let version = match job.shim_version.get() {
+            Some(version) => version,
+            None => {
+                let reported = job.report.lock().clone();
+                let report = match reported {
+                    Some(report) => Ok(report),
+                    None => self.report().await,
+                };
+                let Ok(report) = report else { return Ok(()) };
+                job.shim_version.get_or_init(|| shim_version(&report.status).to_owned())
+            }
         };
-        Some(Features::of_shim(&report.status))
+        if release::is_supported(version) {
+            return Ok(());
+        }
+        Err(OutdatedShim {
+            job: job.file.spec.name.clone(),
+            node: job.file.node.name.clone(),
+            version: version.clone(),
+        })
     }
 
     async fn request<R: DeserializeOwned>(&self, request: &impl Serialize) -> Response<R> {
@@ -178,21 +197,9 @@ impl ShimClient<'_> {
         frame::decode::<Reply<R>>(body.as_ref()).map_err(|error| self.unavailable(&error.to_string()))?.into()
     }
 
-    async fn request_if<R: DeserializeOwned>(&self, feature: Feature, request: &impl Serialize) -> IfSupported<R> {
-        let is_supported = self.features().await.map(|features| features.has(feature));
-        if is_supported == Some(false) {
-            return Ok(None);
-        }
-        let exchange = async {
-            let mut connection = api::Connection::connect(&self.0.paths.socket()).await?;
-            connection.send(request).await?;
-            connection.receive::<Reply<R>>().await
-        };
-        match tokio::time::timeout(WORK_TIMEOUT, exchange).await {
-            Ok(Ok(None)) if is_supported.is_some() => Err(self.unavailable("it closed the connection")),
-            Ok(reply) => reply.map_err(|error| self.unavailable(&error.to_string()))?.map(Result::from).transpose(),
-            Err(_) => Err(self.unavailable(&format!("no response within {} s", WORK_TIMEOUT.as_secs()))),
-        }
+    async fn request_if_supported<R: DeserializeOwned>(&self, request: &impl Serialize) -> Response<R> {
+        self.require_supported().await?;
+        self.request_within(WORK_TIMEOUT, request).await
     }
 
     /// Sends an encoded request, and returns the body of its response.

@@ -16,6 +16,8 @@ use super::events::Events;
 use super::handle::Status;
 use super::registry::{JobStatus, LocalJob, Phase};
 use super::shim_client::SHIM_TIMEOUT;
+use super::shim_client::shim_version;
+use crate::release;
 use crate::task::boxed;
 
 /// How long a job runs before its shim is asked to send its reports, which keeps them out of starts and migrations.
@@ -89,8 +91,7 @@ impl LocalJob {
             false => (state, moving_to),
         };
         let status = report.map(|report| report.status);
-        // Shims of release 0.1.0 don't report their release.
-        let release = status.as_ref().map(|status| status.release.clone().unwrap_or_else(|| "0.1.0".into()));
+        let release = status.as_ref().map(|status| shim_version(status).to_owned());
         let (pid, home) = status.map_or((None, None), |status| (status.pid, status.home));
         let spec = &self.file.spec;
         let view = JobView {
@@ -110,7 +111,7 @@ impl LocalJob {
             finished_ms: ended.map(|ended| ended.finished_ms),
             pid,
             cut_off: self.is_cut_off(),
-            shim_release: release.filter(|release| release != env!("CARGO_PKG_VERSION")),
+            shim_release: release.filter(|release| release != release::VERSION),
         };
         Some(JobEntry::new(view, service))
     }
@@ -151,7 +152,7 @@ pub async fn follow_reports(job: &LocalJob, events: &Events, is_launched: bool) 
             && let Ok(false) = receive_reports(job, &mut on_report).await
             && job.status().phase == Phase::Running
         {
-            // The shim is of an earlier release.
+            // An outdated shim may not know the request.
             return std::future::pending().await;
         }
     }

@@ -19,12 +19,12 @@ use tokio::task::{self, JoinHandle};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::features::{Feature, Features};
 use super::liveness::wait_until_dead;
-use super::protocol::{self, ForeignJob, Hello, MAGIC, PROTOCOL, Welcome};
+use super::protocol::{self, ForeignJob, Hello, Welcome};
 use super::request::{PeerRequest, Request};
 use super::stream::PeerStream;
 use super::trust::{TlsMode, Trust};
+use crate::release::{Feature, Features, OutdatedNode};
 use crate::task::boxed;
 
 /// Timeout of the TCP handshake.
@@ -67,6 +67,9 @@ pub enum PeerError {
         /// The cause.
         reason: String,
     },
+    /// The request was not sent, because the daemon's release is too old.
+    #[error(transparent)]
+    Outdated(#[from] OutdatedNode),
     /// The daemon refused the request.
     #[error(transparent)]
     Api(#[from] ApiError),
@@ -76,8 +79,12 @@ impl From<PeerError> for ApiError {
     fn from(error: PeerError) -> Self {
         match error {
             PeerError::Api(error) => error,
-            other => ApiError::new(ErrorKind::Unavailable, other.to_string())
-                .hint("check that node's daemon; its jobs keep running without it, unless they have --failover auto"),
+            PeerError::Outdated(node) => ApiError::new(ErrorKind::Unavailable, node.to_string()),
+            PeerError::Unreachable { .. } | PeerError::NotListening { .. } | PeerError::NoAnswer { .. } => {
+                ApiError::new(ErrorKind::Unavailable, error.to_string()).hint(
+                    "check that node's daemon; its jobs keep running without it, unless they have --failover auto",
+                )
+            }
         }
     }
 }
@@ -101,6 +108,8 @@ pub struct Peers {
     pub trust: Trust,
     /// The node name to expect in the certificate at each address.
     names: Mutex<HashMap<SocketAddr, String>>,
+    /// The version in the latest welcome of each node.
+    versions: Mutex<HashMap<String, String>>,
     /// The pooled connections with the time of their last use, the most recent last.
     idle: Mutex<HashMap<SocketAddr, Vec<(PeerConnection, Instant)>>>,
     /// The turns to set up a connection to each peer.
@@ -128,6 +137,7 @@ impl Peers {
             cluster: OnceLock::new(),
             trust,
             names: Mutex::default(),
+            versions: Mutex::default(),
             idle: Mutex::default(),
             handshakes: Mutex::default(),
             spare: Mutex::default(),
@@ -212,13 +222,7 @@ impl Peers {
         let unreachable = |reason: String| PeerError::Unreachable { peer, reason };
         let greet = async {
             let mut stream = self.open(peer).await?;
-            let hello = Hello {
-                magic: MAGIC.into(),
-                protocol: PROTOCOL,
-                cluster: self.cluster.get().cloned(),
-                node: self.node.clone(),
-                jobs,
-            };
+            let hello = Hello::new(&self.node, self.cluster.get().cloned(), jobs);
             protocol::write(&mut stream, &hello).await?;
             let reply = protocol::read::<Reply<Welcome>>(&mut stream).await?;
             Ok::<_, io::Error>((stream, reply.ok_or(io::ErrorKind::UnexpectedEof)?))
@@ -242,7 +246,23 @@ impl Peers {
         {
             return Err(unreachable(format!("node {} claims to be node {}", subject.node, welcome.node)));
         }
+        self.check_release(&welcome)?;
         Ok(PeerConnection { stream, welcome, peer })
+    }
+
+    /// Refuses an outdated node. Heartbeats meet it again and again, so only the first refusal is logged.
+    fn check_release(&self, Welcome { node, version, .. }: &Welcome) -> Result<(), OutdatedNode> {
+        let former = self.versions.lock().insert(node.clone(), version.clone());
+        OutdatedNode::check(node, version).inspect_err(|refusal| {
+            if former.as_ref() != Some(version) {
+                tracing::error!("{refusal}; until then it counts as down");
+            }
+        })
+    }
+
+    /// The version of a node when this daemon last connected to it.
+    pub fn last_version(&self, node: &str) -> Option<String> {
+        self.versions.lock().get(node).cloned()
     }
 
     /// Opens the connection, encrypted if this node has a certificate.
@@ -281,10 +301,7 @@ impl Peers {
         Ok(connection)
     }
 
-    /// A node's features.
-    ///
-    /// # Errors
-    /// As [`Peers::connect`].
+    /// A node's features. Leaves a connection to it in the pool.
     #[boxed]
     pub async fn features(&self, peer: SocketAddr) -> Result<Features, PeerError> {
         let connection = self.pooled(peer).await?;
@@ -293,10 +310,6 @@ impl Peers {
         Ok(features)
     }
 
-    /// Whether a node has a feature.
-    ///
-    /// # Errors
-    /// As [`Peers::connect`].
     #[boxed]
     pub async fn supports(&self, peer: SocketAddr, feature: Feature) -> Result<bool, PeerError> {
         Ok(self.features(peer).await?.has(feature))
@@ -442,23 +455,18 @@ impl PeerConnection {
     }
 
     async fn exchange_frames(&mut self, request: &PeerRequest) -> io::Result<Vec<u8>> {
-        self.send(request).await?;
+        protocol::write(&mut self.stream, request).await?;
         Ok(frame::read_body(&mut self.stream).await?.ok_or(io::ErrorKind::UnexpectedEof)?)
     }
 
     async fn exchange_while_alive(&mut self, request: &PeerRequest) -> io::Result<Vec<u8>> {
-        self.send(request).await?;
+        protocol::write(&mut self.stream, request).await?;
         let socket = self.stream.socket().as_fd().try_clone_to_owned()?;
         let body = tokio::select! {
             body = frame::read_body(&mut self.stream) => body?,
             () = wait_until_dead(&socket) => return Err(io::Error::new(io::ErrorKind::TimedOut, "its machine has stopped responding")),
         };
         Ok(body.ok_or(io::ErrorKind::UnexpectedEof)?)
-    }
-
-    async fn send(&mut self, request: &PeerRequest) -> io::Result<()> {
-        let earlier = request.earlier_form(self.welcome.features);
-        protocol::write(&mut self.stream, earlier.as_ref().unwrap_or(request)).await
     }
 }
 

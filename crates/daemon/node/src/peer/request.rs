@@ -9,8 +9,7 @@ use api::upgrade::{UpgradeOptions, UpgradeStatus};
 use api::{
     BalanceSetting, Bind, CopyView, Finding, HistoryQuery, ImageRef, JobDefinition, JobEntry, JobInspection,
     JobStorage, JobView, LifecycleReport, LifecycleRequest, MigrationCheck, MigrationOptions, MigrationRecord,
-    NetworkRules, NodeAddress, NodeBalance, Obstacle, Recovery, Reply, RunRequest, SocketPlacement, StorageRequest,
-    StorageSnapshot, StoreMigrationReport,
+    NodeAddress, NodeBalance, Obstacle, Recovery, Reply, StorageSnapshot, StoreMigrationReport,
 };
 use balance::balancer::RoomRequest;
 use balance::gossip::wire::WireMessage;
@@ -153,13 +152,12 @@ requests!(enum PeerRequest in std::convert::identity {
     SendImage { image: ImageRef, to: NodeAddress } -> u64,
     /// Sends the current copy of the volume with this ID to the requesting node. No obstacle means success.
     SendVolume { id: String, to: NodeAddress } -> Vec<Obstacle>,
-    /// That node's copy of each volume, or the one that it has deleted.
-    Copies { volumes: Vec<VolumeRecord>, deletion: Option<Deletion> } -> Vec<Reply<Option<CopyView>>>,
+    /// That node's copy of each volume.
+    Copies { volumes: Vec<VolumeRecord> } -> Vec<Reply<Option<CopyView>>>,
 
     // After the response, each of the following dedicates the connection to something else.
-    /// `AttachEvent`s, and `AttachInput` in the other direction. Without `follow`, `tail` is a number of lines. For
-    /// nodes that don't know that field, `from_offset` is where the requesting node believes these lines begin.
-    Attach { id: String, from_offset: u64, follow: bool, #[serde(default)] tail: Option<u64>, input: bool } -> (),
+    /// `AttachEvent`s, and `AttachInput` in the other direction. Without `follow`, `tail` is a number of lines.
+    Attach { id: String, from_offset: u64, follow: bool, tail: Option<u64>, input: bool } -> (),
     /// The `CaptureEvent`s of the capture with this number.
     Capture { id: String, number: u64, snap_length: u32 } -> (),
     /// The chunks of [`api::port_forward`]. Without a port, that node only checks that it can forward the job's ports.
@@ -180,10 +178,8 @@ requests!(enum PeerRequest in std::convert::identity {
     Relay as "line" { id: String, from: NodeAddress, epoch: u64 } -> (),
     /// A `volumes::transfer`.
     Storage(arriving: Arriving) -> (),
-    /// A `volumes::transfer` that keeps a standby copy of the volumes with these IDs. Release 0.4 sends no `records`.
-    Standby { id: String, from: String, volumes: Vec<String>, #[serde(default)] records: Vec<VolumeRecord> } -> (),
-    /// A job's files in the protocol of release 0.2.
-    Files -> (),
+    /// A `volumes::transfer` that keeps a standby copy of the volumes with these IDs.
+    Standby { id: String, from: String, volumes: Vec<String>, records: Vec<VolumeRecord> } -> (),
     /// The frames of [`api::archive`].
     Archive(request: Box<api::archive::ArchiveRequest>) -> (),
     /// An `images::send`.
@@ -210,15 +206,6 @@ requests!(enum PeerRequest in std::convert::identity {
     ReplicatedStore(StoreRequest),
     #[serde(rename = "shared_watch")]
     ReplicatedWatch { prefix: String, after: Revision },
-
-    // The forms of earlier releases, which only `compat` handles.
-    #[serde(rename = "run")]
-    RunPlain(RunRequest),
-    RunWithStorage(Box<RunRequest>, StorageRequest),
-    RunWithNetwork(Box<RunRequest>, StorageRequest, NetworkRules),
-    Move { id: String, node: String, sockets: SocketPlacement },
-    MoveWithFiles { id: String, node: String, volumes: Vec<String> },
-    Sockets { id: String },
 });
 
 requests!(enum BalancerRequest in PeerRequest::Balancer {

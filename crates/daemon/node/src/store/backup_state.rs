@@ -22,8 +22,6 @@ pub struct BackupState {
 pub enum BackupProblem {
     /// The store's node has `no-store-backup`.
     Disabled,
-    /// The store's node runs an earlier release.
-    OldServer,
     /// The keeper can't save it, for this reason.
     NotSaved(String),
 }

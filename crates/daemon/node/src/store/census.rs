@@ -12,7 +12,6 @@ use super::handle::Store;
 use super::keys::RESTORED;
 use super::manifests::{Read, commit};
 use crate::peer::protocol::RestoreRecord;
-use crate::peer::{Feature, Peers};
 use crate::task::boxed;
 
 /// The value under a node's name is the [`Census::restore`] after which it has registered.
@@ -23,7 +22,7 @@ const REGISTERED: &str = "registered/";
 pub struct Census {
     /// The time of the latest restore; 0 if there was none.
     pub restore: u64,
-    /// The nodes that have not registered. Those of earlier releases never do.
+    /// The nodes that have not registered.
     pub absent: Vec<cluster_addr::NodeRecord>,
 }
 
@@ -50,22 +49,14 @@ impl Census {
         self.restore > 0 && self.absent.iter().any(|absent| absent.name == node)
     }
 
-    /// Refuses while a node may have jobs that a restored store doesn't know. A node of an earlier release registers
-    /// its running jobs as soon as it is up.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Unavailable`], with that node's name.
-    #[boxed]
-    pub async fn require_complete(&self, peers: &Peers) -> Result<(), ApiError> {
-        for node in self.absent.iter().filter(|_| self.restore > 0) {
-            if !peers.features(node.peer).await.is_ok_and(|features| !features.has(Feature::Manifests)) {
-                let name = &node.name;
-                let message = format!("node {name} has not registered its jobs since the cluster store was restored");
-                return Err(ApiError::new(ErrorKind::Unavailable, message)
-                    .hint(format!("start its daemon; or, if it is permanently down: migd node forget {name}")));
-            }
-        }
-        Ok(())
+    /// Refuses while a node may have jobs that a restored store doesn't know.
+    pub fn require_complete(&self) -> Result<(), ApiError> {
+        let Some(cluster_addr::NodeRecord { name, .. }) = self.absent.first().filter(|_| self.restore > 0) else {
+            return Ok(());
+        };
+        let message = format!("node {name} has not registered its jobs since the cluster store was restored");
+        Err(ApiError::new(ErrorKind::Unavailable, message)
+            .hint(format!("start its daemon; or, if it is permanently down: migd node forget {name}")))
     }
 }
 

@@ -284,7 +284,7 @@ fn more_useful(earlier: StoreError, later: StoreError) -> StoreError {
 fn convert(error: PeerError) -> StoreError {
     match error {
         PeerError::NoAnswer { .. } => StoreError::Unknown(error.to_string()),
-        PeerError::Unreachable { .. } | PeerError::NotListening { .. } | PeerError::Api(_) => {
+        PeerError::Unreachable { .. } | PeerError::NotListening { .. } | PeerError::Outdated(_) | PeerError::Api(_) => {
             StoreError::Unreachable(error.to_string())
         }
     }

@@ -13,7 +13,7 @@
 //! | [`etcd_member`] | runs this node's replica |
 //! | [`restore_record`] | the latest restore from a backup |
 //! | [`backup_state`] | which node keeps a backup of the embedded store |
-//! | [`restart_record`] | the record from which earlier releases restart a lost job |
+//! | [`restart_record`] | the record from which a lost job is restarted |
 
 pub(crate) mod access;
 pub mod backup_state;

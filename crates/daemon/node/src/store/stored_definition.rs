@@ -35,7 +35,8 @@ impl StoredDefinition {
         (bytes.len() <= VALUE_MAX).then_some(bytes)
     }
 
-    /// Reads a job's definition. Its restart record comes first, because earlier releases update only that.
+    /// Reads a job's definition. Its restart record comes first, because a store of an earlier release may
+    /// have only that one up to date.
     ///
     /// # Errors
     /// If the store is unreachable, or the record is unreadable.

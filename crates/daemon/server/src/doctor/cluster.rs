@@ -15,7 +15,8 @@ use daemon_node::machine::checks;
 use daemon_node::node::Node;
 use daemon_node::node::members::Member;
 use daemon_node::peer::protocol::NodeProperties;
-use daemon_node::peer::{Feature, PeerError, request};
+use daemon_node::peer::{PeerError, request};
+use daemon_node::release::{self, OutdatedNode};
 use daemon_node::store::handle::Store;
 use daemon_node::task::boxed;
 use host::text::ShellWord;
@@ -35,7 +36,7 @@ const CLOCK_SKEW_MAX_MS: u64 = 1000;
 /// Runs the checks on the named node, or on this one.
 ///
 /// # Errors
-/// If there is no such node, or its release has no checks.
+/// If there is no such node.
 #[boxed]
 pub async fn report(node: &Arc<JobContext>, name: Option<String>) -> Result<DoctorReport, ApiError> {
     let name = name.unwrap_or_else(|| node.name.clone());
@@ -44,13 +45,7 @@ pub async fn report(node: &Arc<JobContext>, name: Option<String>) -> Result<Doct
     }
     let member = node.members.find(&name).await?;
     let findings = match node.peers.features(member.peer).await {
-        Ok(features) if features.has(Feature::Doctor) => {
-            node.peers.request_within(member.peer, request::Doctor, DOCTOR_TIMEOUT).await?
-        }
-        Ok(_) => {
-            let message = format!("node {name} runs an older release of migd, which can't examine itself");
-            return Err(ApiError::new(api::ErrorKind::Unavailable, message).hint("update migd on that node"));
-        }
+        Ok(_) => node.peers.request_within(member.peer, request::Doctor, DOCTOR_TIMEOUT).await?,
         Err(error) => vec![unresponsive(&node.store, &name, member.peer, &error).preventing(Prevented::Run)],
     };
     Ok(DoctorReport { node: Some(name), findings })
@@ -183,9 +178,6 @@ async fn others(node: &Arc<NetworkContext>) -> Vec<Finding> {
                 return vec![unresponsive(&node.store, &record.name, peer, &error)];
             }
             let mut findings = Vec::from_iter(super::paths::between(&node, &record).await);
-            if !node.peers.supports(peer, Feature::Doctor).await.unwrap_or(false) {
-                return findings;
-            }
             let compare = |padding| request::Compare { from: node.address(), padding };
             let began_ms = unix_ms();
             let Ok(theirs) = node.peers.request_within(peer, compare(String::new()), RESPONSE_TIMEOUT * 2).await else {
@@ -213,6 +205,14 @@ fn unresponsive(store: &Store, name: &str, peer: SocketAddr, error: &PeerError) 
     let if_gone = store.recovery_hint().filter(|_| store.server_address() == Some(peer));
     let if_gone = if_gone.unwrap_or_else(|| format!("if the node is permanently gone: migd node forget {name}"));
     let remedy = match error {
+        PeerError::Outdated(OutdatedNode { version, .. }) => {
+            let what = format!("node {name} runs migd {version}, which migd {} doesn't work with", release::VERSION);
+            return Finding::new(
+                what,
+                "that node counts as down",
+                format!("upgrade it to {} first", release::PREVIOUS),
+            );
+        }
         PeerError::NotListening { .. } => format!("on node {name}: systemctl restart migd"),
         _ => format!("check that the machine is up, and that no firewall drops TCP to {peer}; {if_gone}"),
     };

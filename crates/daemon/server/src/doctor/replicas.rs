@@ -99,7 +99,6 @@ fn finding(what: &str, why: &str, causes: Vec<(String, String)>, otherwise: &str
 fn explain(name: &str, unfit: &Unfit) -> (String, String) {
     let remedy = match unfit {
         Unfit::Silent => format!("start node {name}, or if it is permanently gone: migd node forget {name}"),
-        Unfit::OldRelease => format!("upgrade migd on node {name}"),
         Unfit::NoEtcd => format!("on node {name}: apt install etcd-server"),
         Unfit::Drained => format!("migd undrain {name}"),
         Unfit::Version { needs, .. } => format!("on node {name}, install etcd {needs} as /usr/local/bin/etcd"),
@@ -126,7 +125,7 @@ mod tests {
             daemon: ([127, 0, 0, 1], 7070).into(),
             is_drained: false,
             responds: true,
-            has_etcd: Some(true),
+            has_etcd: true,
             report: Some(EtcdReport { version: Some(Version { major: 3, minor: *minor }), ..EtcdReport::default() }),
         };
         ('a'..).zip(minors).map(node).collect()
@@ -135,7 +134,7 @@ mod tests {
     #[test]
     fn an_unreplicated_store_is_reported_once_enough_nodes_are_up() {
         let mut nodes = nodes(&[4, 4, 6]);
-        nodes[1].has_etcd = Some(false);
+        nodes[1].has_etcd = false;
         assert_eq!(embedded("a", &nodes[..2], 3, true), None);
         let Finding { what, remedy, .. } = embedded("a", &nodes, 3, true).unwrap();
         assert!(what.contains("node b has no etcd; node c has etcd 3.6, but needs version 3.4"), "{what}");

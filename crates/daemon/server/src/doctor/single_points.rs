@@ -60,7 +60,6 @@ fn embedded(state: &BackupState, nodes: usize, now_ms: u64) -> SinglePoint {
         Some(BackupProblem::Disabled) => {
             format!("remove no-store-backup from the configuration of node {server}; {by_hand}")
         }
-        Some(BackupProblem::OldServer) => format!("upgrade migd on node {server}; {by_hand}"),
         None if nodes < 2 => format!("add a node, with the command that `migd cluster token` prints; {by_hand}"),
         None => format!("start another node that has this release and doesn't set no-store-backup; {by_hand}"),
     };

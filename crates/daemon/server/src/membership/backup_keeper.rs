@@ -14,7 +14,7 @@ use api::{BACKUP_FORMAT, Backup, unix_ms};
 use daemon_node::node::Node;
 use daemon_node::node::cluster_file::ClusterFile;
 use daemon_node::peer::protocol::backup::{BackupQuery, StoreVersion};
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::store::backup_state::{BackupProblem, BackupState};
 use daemon_node::store::client::Backend;
 use daemon_node::task;
@@ -114,19 +114,6 @@ impl Keeper {
 
     async fn refresh(&mut self, address: SocketAddr) -> anyhow::Result<()> {
         let node = Arc::clone(&self.node);
-        if !node.peers.supports(address, Feature::Standby).await? {
-            let name = node.members.filter_map(|it| (it.record.peer == address).then(|| it.record.name.clone())).pop();
-            if let Some(name) = name.filter(|_| self.held.is_none()) {
-                let problem = Some(BackupProblem::OldServer);
-                node.store.set_backup_state(BackupState {
-                    server: (address, name),
-                    keeper: None,
-                    current_ms: None,
-                    problem,
-                });
-            }
-            return Ok(());
-        }
         let requested_ms = unix_ms();
         let query = BackupQuery {
             from: node.name.clone(),

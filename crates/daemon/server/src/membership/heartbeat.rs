@@ -12,6 +12,7 @@ use daemon_node::node::members::Member;
 use daemon_node::node::ping;
 use daemon_node::peer::protocol::Pong;
 use daemon_node::peer::{PeerError, TlsMode};
+use daemon_node::release::OutdatedNode;
 use daemon_node::store::client::Backend;
 use daemon_node::task::boxed;
 use daemon_node::timing::TIMING;
@@ -117,7 +118,7 @@ fn due(node: &MembershipContext) -> Vec<Member> {
 /// This node's response to a ping. Gossip carries its digest from now on.
 pub fn pong(node: &MembershipContext) -> Pong {
     let pong = ping::pong(node, Some(topology_watch::own_links(&node.network)));
-    node.load.gossip.set_digest(pong.digest.unwrap_or_default());
+    node.load.gossip.set_digest(pong.digest);
     pong
 }
 
@@ -140,7 +141,10 @@ pub async fn list(node: &Arc<MembershipContext>) -> NodeList {
             directory: directory.contains(&member.record.peer),
             alive,
             last_seen_ms: heard.map(|heard| u64::try_from(heard.elapsed().as_millis()).unwrap_or(u64::MAX)),
-            version: response.ok().map(|pong| pong.version),
+            version: match response {
+                Ok(Pong { version, .. }) | Err(PeerError::Outdated(OutdatedNode { version, .. })) => Some(version),
+                Err(_) => None,
+            },
             drained: member.drained,
             way: (member.record.name != node.name).then(|| match topology.is_tunnelled(&member.record.name) {
                 true => NodeRoute::Tunnel,
@@ -151,8 +155,14 @@ pub async fn list(node: &Arc<MembershipContext>) -> NodeList {
             name: member.record.name,
         }
     };
-    let mut nodes: Vec<_> = ping::these(node, node.members.all(), &pong(node)).await.into_iter().map(view).collect();
+    let responses = ping::these(node, node.members.all(), &pong(node)).await;
+    let mut outdated = Vec::from_iter(responses.iter().filter_map(|(_, response)| match response {
+        Err(PeerError::Outdated(refusal)) => Some(refusal.to_string()),
+        _ => None,
+    }));
+    outdated.sort();
+    let mut nodes: Vec<_> = responses.into_iter().map(view).collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let clear = (node.peers.trust.tls_mode() != TlsMode::Secured).then(|| UNENCRYPTED_WARNING.to_owned());
-    NodeList { nodes, warnings: stale.into_iter().chain(clear).collect() }
+    NodeList { nodes, warnings: stale.into_iter().chain(outdated).chain(clear).collect() }
 }

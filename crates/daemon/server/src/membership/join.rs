@@ -392,6 +392,7 @@ async fn join_once(
             return Err(Failure::Transient(error.into()));
         }
         (Err(PeerError::Api(error)), _) => return Err(Failure::Final(error.into())),
+        (Err(PeerError::Outdated(refusal)), None) => return Err(Failure::Final(refusal.into())),
         // The node that --join names may be down while others are up.
         (Err(_), Some(saved)) => match find_store(node, saved).await {
             Some(found) => found,

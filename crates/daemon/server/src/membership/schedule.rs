@@ -81,7 +81,7 @@ mod tests {
     /// A node that responded this many seconds ago.
     fn seen(name: &str, seconds: u64) -> Member {
         let mut member = new(name);
-        member.note_response(ago(seconds), Some(1));
+        member.note_response(ago(seconds), 1);
         member
     }
 
@@ -108,7 +108,7 @@ mod tests {
         assert_eq!((reason(&member, false, OVERDUE), member.is_alive()), (Some(Reason::Down), false));
         member.note_gossip(ago(1), 1);
         assert_eq!((reason(&member, false, OVERDUE), member.is_alive()), (Some(Reason::Changed), false));
-        member.note_response(ago(0), Some(1));
+        member.note_response(ago(0), 1);
         assert_eq!((reason(&member, false, OVERDUE), member.is_alive()), (None, true));
     }
 

@@ -15,7 +15,7 @@ use daemon_cluster::replication::{migrate, restore};
 use daemon_node::node::Node;
 use daemon_node::node::cluster_file::{self, ClusterFile};
 use daemon_node::peer::protocol::backup::StoreProbe;
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::store::census::Census;
 use daemon_node::store::client::Backend;
 use daemon_node::task::{self, boxed};
@@ -128,10 +128,7 @@ async fn ask_others(
     for peer in peers.into_iter().filter(|peer| ![node.peer, server].contains(peer)) {
         let node = Arc::clone(node);
         asked.spawn(async move {
-            let features = node.peers.features(peer).await.ok().filter(|it| it.has(Feature::Manifests))?;
-            if !features.has(Feature::Standby) {
-                return Some((peer, None));
-            }
+            node.peers.features(peer).await.ok()?;
             Some((peer, node.peers.request_within(peer, request::ProbeStore, PROBE_TIMEOUT).await.ok()))
         });
     }

@@ -9,9 +9,10 @@ use daemon_cluster::pki::issue;
 use daemon_cluster::replication::restore;
 use daemon_jobs::reassigned_addresses;
 use daemon_node::node::Node;
+use daemon_node::peer::PeerStream;
 use daemon_node::peer::protocol::{self, HELLO_MAX, Hello, MAGIC, PROTOCOL, Welcome};
 use daemon_node::peer::request::PeerRequest;
-use daemon_node::peer::{Features, PeerStream};
+use daemon_node::release::{self, Features};
 use daemon_node::store::handle::Store;
 use daemon_node::task::boxed;
 
@@ -55,7 +56,7 @@ fn welcome(node: &Node) -> Welcome {
     Welcome {
         protocol: PROTOCOL,
         features: Features::OWN,
-        version: env!("CARGO_PKG_VERSION").into(),
+        version: release::VERSION.into(),
         cluster: node.store.cluster_id(),
         node: node.name.clone(),
         directory: None,

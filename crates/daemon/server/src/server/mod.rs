@@ -21,3 +21,4 @@ mod copy_requests;
 pub mod join_requests;
 pub mod metrics_port;
 pub mod peer_port;
+mod release_check;

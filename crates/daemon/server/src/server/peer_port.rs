@@ -25,13 +25,14 @@ use daemon_node::peer::protocol::{
     self, EtcdEndpoint, HELLO_MAX, Hello, MAGIC, PROTOCOL, REQUEST_MAX, StoreRequest, Welcome,
 };
 use daemon_node::peer::request::{self, BindRequest, JobRequest, MonitorRequest, PathRequest, PeerRequest};
-use daemon_node::peer::{Features, PeerStream, TlsMode};
+use daemon_node::peer::{PeerStream, TlsMode};
+use daemon_node::release::{self, Features};
 use daemon_node::store::client::{self, Backend};
 use daemon_node::store::handle::Store;
 use daemon_node::task::{self, boxed};
 use daemon_storage::attach::{fetch, for_restore};
 use daemon_storage::containers::distribution;
-use daemon_storage::{deletion, receive, survey};
+use daemon_storage::{receive, survey};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
@@ -40,6 +41,7 @@ use tokio_rustls::TlsAcceptor;
 use super::connection_limits::{ConnectionLimits, Ticket};
 use super::context::Daemon;
 use super::join_requests;
+use super::release_check::ReleaseCheck;
 use crate::doctor::cluster;
 use crate::membership::{foreign_jobs, heartbeat, key_sync};
 
@@ -70,7 +72,7 @@ impl From<io::Error> for Ended {
 /// The kind of peer that has connected.
 enum Caller {
     /// A node, with its hello.
-    Node(PeerStream, Hello),
+    Node(PeerStream, Hello, ReleaseCheck),
     /// A machine that has no certificate, over an encrypted connection.
     Newcomer(PeerStream),
     /// The peer closed the connection without identifying itself.
@@ -107,19 +109,19 @@ pub async fn serve(node: Arc<Daemon>, listener: TcpListener) -> ! {
 async fn serve_connection(node: &Arc<Daemon>, socket: TcpStream, mut ticket: Ticket) -> Result<(), Ended> {
     set_options(&socket)?;
     let late = |_| Ended::Refused(format!("it did not identify itself within {} s", HELLO_TIMEOUT.as_secs()));
-    let (stream, hello) = match timeout(HELLO_TIMEOUT, identify(node, socket)).await.map_err(late)?? {
-        Caller::Node(stream, hello) => (stream, hello),
+    let (stream, hello, check) = match timeout(HELLO_TIMEOUT, identify(node, socket)).await.map_err(late)?? {
+        Caller::Node(stream, hello, check) => (stream, hello, check),
         Caller::Newcomer(stream) => {
             return join_requests::serve(node, stream).await?.map_or(Ok(()), |reason| Err(Ended::Refused(reason)));
         }
         Caller::Absent => return Ok(()),
     };
     ticket.mark_identified();
-    let Some(subject) = stream.subject() else { return Ok(serve_requests(node, stream, &hello).await?) };
+    let Some(subject) = stream.subject() else { return Ok(serve_requests(node, stream, &hello, check).await?) };
     // An expelled node must lose its connections, whatever they are used for at that moment.
     let socket = stream.socket().as_fd().try_clone_to_owned()?;
     let expelled = node.peers.trust.expelled();
-    let conversation = serve_requests(node, stream, &hello);
+    let conversation = serve_requests(node, stream, &hello, check);
     tokio::pin!(conversation);
     tokio::select! {
         ended = &mut conversation => Ok(ended?),
@@ -169,6 +171,14 @@ async fn identify(node: &Arc<Daemon>, socket: TcpStream) -> Result<Caller, Ended
         }
         _ => greet(node, &hello),
     };
+    let mut check = ReleaseCheck::default();
+    if welcome.is_ok()
+        && let Err(refusal) = check.run(node, &hello).await
+    {
+        // After a conflict, a daemon that has jobs keeps running and retrying.
+        stream.refuse(ApiError::new(ErrorKind::Conflict, refusal.to_string())).await?;
+        return Err(Ended::Refused(refusal.to_string()));
+    }
     let refused = welcome.as_ref().err().map(|error| error.message.clone());
     protocol::write(&mut stream, &Reply::from(welcome)).await?;
     match refused {
@@ -176,15 +186,23 @@ async fn identify(node: &Arc<Daemon>, socket: TcpStream) -> Result<Caller, Ended
             foreign_jobs::reserve(&node.store, &node.network, &hello).await;
             Err(Ended::Refused(reason))
         }
-        None => Ok(Caller::Node(stream, hello)),
+        None => Ok(Caller::Node(stream, hello, check)),
     }
 }
 
 #[boxed]
-async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hello) -> io::Result<()> {
+async fn serve_requests(
+    node: &Arc<Daemon>,
+    mut stream: PeerStream,
+    hello: &Hello,
+    mut check: ReleaseCheck,
+) -> io::Result<()> {
     let certified = stream.subject().map(|subject| subject.node);
     while let Some(request) = protocol::read_within::<PeerRequest>(&mut stream, REQUEST_MAX).await? {
-        let request = request.into_current();
+        if check.run(node, hello).await.is_err() {
+            // The sender connects again, and gets the reason in response to its hello.
+            return Ok(());
+        }
         tracing::trace!(from = hello.node, ?request, "peer");
         if !stream.is_encrypted() && node.peers.trust.tls_mode() == TlsMode::Secured {
             // The cluster was secured since the hello.
@@ -237,12 +255,11 @@ async fn serve_requests(node: &Arc<Daemon>, mut stream: PeerStream, hello: &Hell
                 return serve_move(node, stream, &id, &to, &options).await;
             }
             PeerRequest::Relay { id, from, epoch } => {
-                return relay::serve_relay(&node.jobs, &node.peers, stream, &id, from, epoch).await;
+                return relay::serve_relay(&node.jobs, stream, &id, from, epoch).await;
             }
             PeerRequest::Checkpoint { id, to, ticket } => {
                 return serve_checkpoint(node, stream, &id, to, ticket).await;
             }
-            PeerRequest::Files => return receive::take_from_earlier_release(stream).await,
             PeerRequest::Storage(arriving) => return receive::take(&node.storage, stream, arriving).await,
             PeerRequest::Standby { id, from, volumes, records } => {
                 let link = request::Standby { id, from, volumes, records };
@@ -323,7 +340,7 @@ fn greet(node: &Node, hello: &Hello) -> Result<Welcome, ApiError> {
     Ok(Welcome {
         protocol: PROTOCOL,
         features: Features::OWN,
-        version: env!("CARGO_PKG_VERSION").into(),
+        version: release::VERSION.into(),
         cluster: own,
         node: node.name.clone(),
         directory: node.store.server_address(),
@@ -451,11 +468,8 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
         PeerRequest::SendImage { image, to } => {
             stream.reply::<request::SendImage>(distribution::send(&node.storage, &image, &to, |_| Ok(())).await).await
         }
-        PeerRequest::Copies { volumes, deletion: None } => {
+        PeerRequest::Copies { volumes } => {
             stream.reply::<request::Copies>(Ok(survey::here(&node.storage, volumes).await)).await
-        }
-        PeerRequest::Copies { volumes, deletion: Some(which) } => {
-            stream.reply::<request::Copies>(deletion::for_earlier_release(&node.storage, volumes, which).await).await
         }
         PeerRequest::Copy(request) => super::copy_requests::serve(&node.storage, stream, request).await,
         PeerRequest::Bind(request) => super::bind_requests::serve(&node.storage, stream, request).await,

@@ -30,9 +30,8 @@ use std::sync::Arc;
 use api::archive::{ArchiveOutcome, ArchiveRequest};
 use api::{ApiError, Connection, ErrorKind, Reply};
 use daemon_node::node::locate;
-use daemon_node::obstacles::too_old;
 use daemon_node::peer::liveness::Watchdog;
-use daemon_node::peer::{Feature, PeerStream, request};
+use daemon_node::peer::{PeerStream, request};
 use daemon_node::task::{self, boxed};
 
 use self::session::Session;
@@ -92,9 +91,6 @@ async fn forward(node: &StorageContext, other: &str, request: ArchiveRequest) ->
     };
     let address = node.members.find(other).await?.peer;
     let mut peer = node.peers.connect(address).await.map_err(|error| unavailable(&error))?;
-    if !peer.welcome.features.has(Feature::Standby) {
-        return Err(too_old(other, "can't send or receive archives"));
-    }
     Result::from(peer.request(request::Archive(Box::new(request))).await.map_err(|error| unavailable(&error))?)?;
     let (ours, theirs) = UnixStream::pair().map_err(ApiError::internal)?;
     task::spawn(relay(peer.stream, ours));

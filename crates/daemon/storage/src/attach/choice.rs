@@ -129,7 +129,7 @@ impl Start<'_> {
         // Only a complete store proves a removal.
         let census = Census::read(&node.store).await?;
         registration::register(node, &census).await?;
-        census.require_complete(&node.peers).await?;
+        census.require_complete()?;
         match records::find(&node.store, id).await? {
             Some(stored) => return Ok(Ok(stored)),
             None if is_own => return Ok(Err(Blank::Own)),

@@ -10,7 +10,7 @@ use cluster_addr::{StoredVolume, VolumeRecord};
 use daemon_node::node::Node;
 use daemon_node::obstacles::{self, Participants, Reason};
 use daemon_node::peer::protocol::Arriving;
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::store::manifests;
 use daemon_node::task::boxed;
 use volumes::Time;
@@ -173,9 +173,6 @@ pub(crate) async fn find_sharing(node: &Arc<StorageContext>, path: Option<&str>)
         let other = NodeAddress { name: member.record.name, peer: member.record.peer, hops: member.record.hops };
         let (path, storage) = (path.clone(), Arc::clone(&node.volumes));
         let proof = async {
-            if !node.peers.supports(other.peer, Feature::Storage).await? {
-                return Ok(false);
-            }
             let (link, _) = connection::open(&node.peers, &other, request::Storage(Arriving::default())).await?;
             blocking(node, move |_| {
                 let mut transfer = volumes::transfer::Transfer::new(link, &storage);

@@ -8,8 +8,6 @@ use api::{ApiError, ErrorKind, ImageRef, User, unix_ms};
 use cluster_addr::{JobId, VolumeKind, VolumeRecord};
 use daemon_node::ids;
 use daemon_node::node::registry::LocalJob;
-use daemon_node::obstacles::too_old;
-use daemon_node::peer::Feature;
 use daemon_node::task::boxed;
 use volumes::{Root, StorageError};
 
@@ -92,14 +90,6 @@ pub(crate) async fn format(node: &Arc<StorageContext>, name: &str, size: Size) -
             .total_bytes
             .clamp(*SIZE_BYTES.start(), DEFAULT_SIZE_MAX),
     };
-    if size.is_preallocated {
-        // An earlier release would drop the property when it rewrites the record.
-        for member in node.members.all().iter().filter(|it| it.record.name != node.name && it.is_responsive()) {
-            if !node.peers.supports(member.record.peer, Feature::FileIdentity).await? {
-                return Err(too_old(&member.record.name, "can't preallocate volumes"));
-            }
-        }
-    }
     let id = ids::new_volume().map_err(ApiError::internal)?;
     let device = devices::choose(&others, u32::from_str_radix(&id[..7], 16).unwrap_or(0));
     let kind = VolumeKind::Managed { name: name.to_owned(), size_bytes, device };

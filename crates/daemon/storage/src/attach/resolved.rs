@@ -268,7 +268,7 @@ impl Resolved {
         let node = start.node;
         if let Some(census) = self.census.as_ref().filter(|_| mount.source != RequestedSource::Anonymous) {
             // A node that has not registered yet may have the volume.
-            census.require_complete(&node.peers).await?;
+            census.require_complete()?;
         }
         let volume = match &blank {
             Blank::Own => managed::format(node, &managed::own_name(mount.is_root())?, managed::Size::default()).await?,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use api::{ApiError, ErrorKind, ImageRef, NodeAddress};
 use daemon_node::node::Node;
 use daemon_node::peer::liveness::is_dead;
-use daemon_node::peer::{Feature, PeerStream, request};
+use daemon_node::peer::{PeerStream, request};
 use daemon_node::task::boxed;
 use images::{Image, Origin, Progress, Source, SourceOptions};
 
@@ -81,7 +81,8 @@ pub async fn ensure(node: &Arc<StorageContext>, image: &ImageRef) -> Result<Imag
     let mut failure = None;
     for member in node.members.all().into_iter().filter(|member| member.is_alive() && member.record.name != node.name) {
         let peer = member.record.peer;
-        if !node.peers.supports(peer, Feature::Images).await.unwrap_or(false) {
+        // A node that has just failed must not hide that the registry has the image.
+        if node.peers.features(peer).await.is_err() {
             continue;
         }
         let request = request::SendImage { image: image.clone(), to: node.address() };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use api::ApiError;
 use cluster_addr::{JobId, StoredVolume, VolumeRecord};
-use daemon_node::peer::{Feature, request};
+use daemon_node::peer::request;
 use daemon_node::store::handle::Store;
 use daemon_node::store::manifests::Records;
 use daemon_node::task::boxed;
@@ -61,8 +61,7 @@ pub(crate) async fn is_unused_layer(node: &StorageContext, users: &Users, volume
         return is_unused_here(node, volume);
     }
     let Some(member) = node.members.get(&user.job.node) else { return false };
-    node.peers.supports(member.peer, Feature::Manifests).await.unwrap_or(false)
-        && node.peers.request(member.peer, request::IsUnused(volume.clone())).await.unwrap_or(false)
+    node.peers.request(member.peer, request::IsUnused(volume.clone())).await.unwrap_or(false)
 }
 
 /// The part of [`is_unused_layer`] that only the job's node knows. An upgrade reserves the job, then keeps the new

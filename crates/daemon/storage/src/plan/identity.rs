@@ -101,14 +101,7 @@ impl Planner {
                 self.note_loss(dependent, INODE, IdentityLoss::Unmanaged(directory));
                 continue;
             }
-            let Some(theirs) = theirs.as_ref().map(|all| &all[index]) else {
-                self.note_loss(
-                    dependent,
-                    if identity.device.is_some() { DEVICE } else { BIRTH },
-                    IdentityLoss::OldTarget,
-                );
-                continue;
-            };
+            let theirs = &theirs[index];
             let device = match mount.is_root() {
                 true => reserved.filter(|_| theirs.has_overlay || theirs.is_overlay_free && stage == Stage::Running),
                 false => theirs.device,

@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use api::{ApiError, NodeAddress};
 use daemon_node::node::registry::LocalJob;
-use daemon_node::obstacles::{self, NO_STANDBY};
-use daemon_node::peer::Feature;
 use daemon_node::task::boxed;
 
 use super::last_refresh;
@@ -27,9 +25,6 @@ pub async fn open(
     job: &LocalJob,
     target: &NodeAddress,
 ) -> Result<Arc<StandbyLink>, ApiError> {
-    if !node.peers.supports(target.peer, Feature::Standby).await? {
-        return Err(obstacles::too_old(&target.name, NO_STANDBY));
-    }
     let gate = node.transfers.gate(job.id(), &target.name);
     // A waiting writer would block dry runs for as long as a migration lasts.
     let _alone = loop {
@@ -43,7 +38,7 @@ pub async fn open(
         name: job.file.spec.name.clone(),
         source: node.name.clone(),
         target: target.clone(),
-        storage: resize::for_transfer(node, target, job.storage()).await?,
+        storage: resize::for_transfer(node, job.storage()).await?,
     };
     let root = if job.ended().is_none() { JobRoot::of(job).await? } else { None };
     crate::standby_link::release_memory().await;

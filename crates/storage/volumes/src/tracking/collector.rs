@@ -8,7 +8,7 @@ use std::os::fd::AsFd;
 use sys::fs::fanotify::{Fanotify, Notification};
 use sys::fs::tracepoints::{Operation, Tracepoints};
 
-use crate::ranges::{Ranges, WHOLE};
+use crate::ranges::Ranges;
 use crate::status::{FileId, Status};
 
 /// Limits the memory for entries, inodes and ranges between two rounds. Beyond it the events count as lost.

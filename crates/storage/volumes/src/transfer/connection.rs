@@ -5,10 +5,10 @@ use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, Instant};
 
+use super::frame::{receive, send};
 use super::pause::PauseLimit;
 use super::protocol::{Change, Failure, Request, Response};
 use crate::error::{Result, Side, StorageError};
-use crate::v1::protocol::{receive, send};
 
 /// Size of the write buffer.
 pub(super) const BUFFER_BYTES: usize = 256 << 10;

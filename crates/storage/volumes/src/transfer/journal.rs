@@ -22,6 +22,7 @@ use serde_bytes::ByteBuf;
 
 use super::connection::BUFFER_BYTES;
 use super::fit::{Amount, Ledger, Room};
+use super::frame::{receive, send};
 use super::names::Names;
 use super::protocol::{Change, LinkTo, TreeId, TreeSpec};
 use super::replica::{ExaminedTree, Replica, Replicas};
@@ -32,7 +33,6 @@ use crate::mark::{CopyState, Sealing};
 use crate::status::{FileKind, Time};
 use crate::storage::{Storage, create_private_dir};
 use crate::tree::join;
-use crate::v1::protocol::{receive, send};
 
 const COMMIT: &str = "commit";
 const JOURNAL: &str = "journal";

@@ -29,6 +29,7 @@ mod connection;
 mod delta;
 mod exposure;
 mod fit;
+mod frame;
 mod guard;
 mod identity;
 mod journal;
@@ -111,7 +112,6 @@ pub struct Transfer {
     exposure: exposure::Exposure,
     outdated_bytes: u64,
     tracks_changes: bool,
-    has_earlier_target: bool,
     has_target_of_0_5: bool,
     repairs: bool,
     rescued: Vec<PathBuf>,
@@ -135,7 +135,6 @@ impl Transfer {
             exposure: Default::default(),
             outdated_bytes: 0,
             tracks_changes: true,
-            has_earlier_target: false,
             has_target_of_0_5: false,
             repairs: false,
             rescued: Vec::new(),
@@ -143,11 +142,6 @@ impl Transfer {
             journaling: Journaling::None,
             points: Points::default(),
         }
-    }
-
-    /// Restricts the transfer to the requests that a target of release 0.3 knows.
-    pub fn assume_earlier_target(&mut self) {
-        (self.has_earlier_target, self.has_target_of_0_5) = (true, true);
     }
 
     /// Restricts the transfer to what a target of release 0.5 knows: no flags, renames, seals or repairs.
@@ -188,17 +182,9 @@ impl Transfer {
         }
     }
 
-    /// The identities of files in the planned image of the volume `owner`; `None` if the target's release can't tell.
+    /// The identities of files in the planned image of the volume `owner`.
     /// `overlay` is the device number of the container's root, if the image is a writable layer.
-    pub fn identify(
-        &mut self,
-        owner: &str,
-        paths: &[PathBuf],
-        overlay: Option<u64>,
-    ) -> Result<Option<Vec<TargetIdentity>>> {
-        if self.has_earlier_target {
-            return Ok(None);
-        }
+    pub fn identify(&mut self, owner: &str, paths: &[PathBuf], overlay: Option<u64>) -> Result<Vec<TargetIdentity>> {
         let mirror =
             self.mirrors.iter().find(|mirror| mirror.spec.owner == owner).ok_or_else(StorageError::unexpected)?;
         match self.connection.call(&Request::Identify(
@@ -206,7 +192,7 @@ impl Transfer {
             paths.iter().map(|path| bytes(path)).collect(),
             overlay,
         ))? {
-            Response::Identities(found) if found.len() == paths.len() => Ok(Some(found)),
+            Response::Identities(found) if found.len() == paths.len() => Ok(found),
             _ => Err(StorageError::unexpected()),
         }
     }
@@ -288,7 +274,6 @@ impl Transfer {
                 let status = Status::at(&directory, last)?;
                 let metadata = metadata::with_path(&top, name, |file| Metadata::read(file, &status))?;
                 Ok(match status.kind {
-                    FileKind::Symlink if self.has_earlier_target => return Err(io::ErrorKind::Unsupported.into()),
                     FileKind::Symlink => {
                         let to = rustix::fs::readlinkat(&directory, last, Vec::new())?;
                         Request::EnsureLink(bytes(path), to.into_bytes().into(), metadata)
@@ -578,9 +563,7 @@ impl Transfer {
                         _ => return Err(StorageError::unexpected()),
                     }
                 }
-                if !self.has_earlier_target {
-                    mirror.send_birth_times(&mut self.connection, &mut round)?;
-                }
+                mirror.send_birth_times(&mut self.connection, &mut round)?;
                 if !is_last && self.tracks_changes {
                     mirror.track(self.storage.own_directory());
                 }

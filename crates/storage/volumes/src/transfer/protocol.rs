@@ -74,7 +74,7 @@ pub(super) enum Request {
     Commit,
     /// [`Response::Done`], after the rollback.
     Abort,
-    /// Sets birth times in the selected image, by inode number. Release 0.3 lacks this and the following requests.
+    /// Sets birth times in the selected image, by inode number.
     /// [`Response::Done`].
     BirthTimes(Vec<(u64, Time)>),
     /// [`Response::Identities`] of files of an image, and of an overlay with this device number.
@@ -86,7 +86,7 @@ pub(super) enum Request {
     /// The changes so far lead to a consistent point. [`Response::Done`], once the standby copy has reached it.
     Point,
     /// Journals the changes to consistent copies until the next point or last round, as for a standby copy. It precedes
-    /// the first `Accept`, and the source's trees don't change after it. Release 0.4 lacks it.
+    /// the first `Accept`, and the source's trees don't change after it.
     Journal,
     /// Whether a migration uses the standby copy, as the target assumes at first. [`Response::Done`]. Release 0.5 lacks this
     /// and the following requests.
@@ -198,7 +198,7 @@ pub(super) struct Failure {
 #[cfg(test)]
 mod tests {
     use crate::ImageSpec;
-    use crate::v1::protocol::{receive, send};
+    use crate::transfer::frame::{receive, send};
 
     #[test]
     fn a_sparse_image_has_the_fields_of_release_0_3() {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::connection::BUFFER_BYTES;
 use super::fit::Room;
+use super::frame::{receive, send};
 use super::guard::{Alarm, Occasion};
 use super::identity::TargetIdentity;
 use super::journal::Journal;
@@ -23,7 +24,6 @@ use crate::sharing;
 use crate::status::{FileKind, Time};
 use crate::storage::{Storage, relative};
 use crate::tree::parent;
-use crate::v1::protocol::{receive, send};
 use crate::{mark, users};
 
 /// Serves a [`Transfer`](super::Transfer) until it ends.

@@ -58,7 +58,7 @@ impl Transfer {
     }
 
     /// Declares that nothing writes to the trees during the transfer, so that the target's consistent copies can stay
-    /// usable until their replacements are complete. Call it first. A target of release 0.4 doesn't support it.
+    /// usable until their replacements are complete. Call it first.
     pub fn set_idle(&mut self) {
         self.journaling = Journaling::Idle;
     }

@@ -57,8 +57,6 @@ pub fn of_gateway(node: &NetworkContext) -> Option<GatewayNeeds> {
 /// See [`GatewayNeeds::peers_mark`].
 fn peers_mark(node: &NetworkContext) -> Option<bool> {
     let marks = |member: &Member| match &member.links {
-        // Such a release has no gateways.
-        _ if member.is_of_earlier_release() => Some(true),
         // A joining node may still have the programs of its former release.
         Some(links) if !links.is_joining => Some(links.marks_packets),
         _ => None,

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use self::etcd::EtcdReport;
-use super::features::Features;
+use crate::release::{self, Features};
 use crate::topology::NodeLinks;
 
 /// Version of this protocol. Daemons of different versions refuse each other.
@@ -42,6 +42,8 @@ pub struct Hello {
     pub magic: String,
     /// [`PROTOCOL`].
     pub protocol: u32,
+    /// The sender's migd version. Releases up to 0.5 send none.
+    pub version: Option<String>,
     /// The sender's cluster; `None` while the sender is joining.
     pub cluster: Option<String>,
     /// The name of the sender's node.
@@ -49,6 +51,13 @@ pub struct Hello {
     /// The sender's running jobs, sent only to a node of another cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<ForeignJob>,
+}
+
+impl Hello {
+    pub fn new(node: &str, cluster: Option<String>, jobs: Vec<ForeignJob>) -> Hello {
+        let version = Some(release::VERSION.into());
+        Hello { magic: MAGIC.into(), protocol: PROTOCOL, version, cluster, node: node.to_owned(), jobs }
+    }
 }
 
 /// A running job of another cluster.
@@ -60,7 +69,7 @@ pub struct ForeignJob {
     pub addresses: Vec<IpAddr>,
 }
 
-/// The response to a [`Hello`].
+/// The response to a [`Hello`]. That of every release must decode, so that its refusal can name the release.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
     /// [`PROTOCOL`].
@@ -101,7 +110,6 @@ pub struct Admission {
     /// copy.
     pub mismatches: Vec<checkpoint::Mismatch>,
     /// The job on that node whose anti-affinity is among the obstacles.
-    #[serde(default)]
     pub avoided_by: Option<String>,
     /// How long the cluster store takes to respond to that node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -121,24 +129,18 @@ pub struct Pong {
     pub node: String,
     /// The node's migd version.
     pub version: String,
-    /// The node's load. Release 0.1.0 doesn't report it.
-    #[serde(default)]
-    pub load: Option<Load>,
+    /// The node's load.
+    pub load: Load,
     /// The links that the node is attached to.
-    #[serde(default)]
     pub links: Option<NodeLinks>,
-    /// Whether etcd is installed. `None` from releases that don't support a replicated store and could not find one.
-    #[serde(default)]
-    pub has_etcd: Option<bool>,
-    /// The state of its etcd. Releases before 0.3.0 don't report it.
-    #[serde(default)]
-    pub etcd: Option<EtcdReport>,
+    /// Whether etcd is installed.
+    pub has_etcd: bool,
+    /// The state of its etcd.
+    pub etcd: EtcdReport,
     /// The latest restore of the store from a backup that the node knows of.
-    #[serde(default)]
     pub restored: Option<RestoreRecord>,
-    /// A hash of `links` and `restored`, which the node also gossips. `None` from releases without gossip.
-    #[serde(default)]
-    pub digest: Option<u32>,
+    /// A hash of `links` and `restored`, which the node also gossips.
+    pub digest: u32,
 }
 
 /// The inputs to job placement.
@@ -150,7 +152,6 @@ pub struct Load {
     /// not exited ones.
     pub jobs_present: usize,
     /// The number of jobs that are migrating away, including those that still fetch pages from the node.
-    #[serde(default)]
     pub jobs_leaving: usize,
 }
 
@@ -184,22 +185,16 @@ pub struct MoveOffer {
     #[serde(rename = "line_to")]
     pub relay_to: Option<NodeAddress>,
     /// The migration's record in the history. A restore has none.
-    #[serde(default)]
     pub migration: Option<api::MigrationRecord>,
     /// The job's volumes and private directories, which the target has by now.
-    #[serde(default)]
     pub storage: JobStorage,
     /// The job's definition, if it has one.
-    #[serde(default)]
     pub definition: Option<api::JobDefinition>,
     /// How often the job's policy has restarted it.
-    #[serde(default)]
     pub restarts: u32,
     /// The job's state on the source.
-    #[serde(default)]
     pub state: Option<lifecycle::State>,
     /// Where the job has been.
-    #[serde(default)]
     pub trail: balance::balancer::trail::Trail,
 }
 
@@ -213,8 +208,7 @@ pub enum OfferResponse {
     Refused {
         /// The reasons, one sentence each.
         reasons: Vec<String>,
-        /// The same as obstacles; earlier releases send none.
-        #[serde(default)]
+        /// The same as obstacles.
         obstacles: Vec<Obstacle>,
     },
 }
@@ -385,12 +379,7 @@ impl PortRecord {
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
-
-    use api::{
-        AttachEvent, AttachInput, CaptureEvent, Exit, JobInspection, JobState, JobView, MigrationEvent,
-        MigrationOutcome, Output, Reply, SocketPlacement, Stream,
-    };
+    use api::{AttachEvent, JobInspection, JobState, JobView, Output, Reply, Stream};
     use proptest::prelude::*;
 
     use super::*;
@@ -440,116 +429,11 @@ mod tests {
         assert_eq!(round_trip(&OfferResponse::Accepted).await, OfferResponse::Accepted);
     }
 
-    async fn next<T: DeserializeOwned>(stream: &mut &[u8]) -> T {
-        read(stream).await.expect("it decodes").expect("something more")
-    }
-
-    async fn response<T: DeserializeOwned>(stream: &mut &[u8]) -> T {
-        Result::from(next::<Reply<T>>(stream).await).expect("nothing was refused")
-    }
-
-    async fn rest<T: DeserializeOwned>(mut stream: &[u8]) -> Vec<T> {
-        let mut all = Vec::new();
-        while !stream.is_empty() {
-            all.push(next(&mut stream).await);
-        }
-        all
-    }
-
-    /// Decodes every request and response that was captured between daemons of release 0.1.0 (`tests/fixtures/make`).
     #[tokio::test]
-    async fn messages_of_the_first_release_are_decoded() {
-        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/fixtures/peers");
-        let mut files: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
-        files.retain(|path| path.extension().is_some_and(|extension| extension == "asked"));
-        files.sort();
-        let mut seen = std::collections::BTreeSet::new();
-        for file in files {
-            let (asked, responded) =
-                (std::fs::read(&file).unwrap(), std::fs::read(file.with_extension("answered")).unwrap());
-            let (mut asked, mut responded) = (&asked[..], &responded[..]);
-            let hello: Hello = next(&mut asked).await;
-            assert_eq!((hello.magic.as_str(), hello.protocol), (MAGIC, PROTOCOL));
-            let welcome: Welcome = response(&mut responded).await;
-            assert!(welcome.node != hello.node && welcome.etcd.is_none());
-            while !asked.is_empty() {
-                let request: PeerRequest = next(&mut asked).await;
-                let words = format!("{request:?}");
-                seen.insert(words.split([' ', '(']).next().unwrap().to_owned());
-                match request {
-                    PeerRequest::Ping => assert_eq!(response::<Pong>(&mut responded).await.node, welcome.node),
-                    PeerRequest::Store(_) => drop(next::<StoreReply>(&mut responded).await.unwrap()),
-                    PeerRequest::RunPlain(request) => {
-                        assert_eq!(
-                            (request.name.as_deref(), &request.argv[..]),
-                            (Some("remote"), &["cat".to_owned()][..])
-                        );
-                        assert_eq!(response::<JobView>(&mut responded).await.state, JobState::Running);
-                    }
-                    PeerRequest::LocalJobs => drop(response::<Vec<JobView>>(&mut responded).await),
-                    PeerRequest::Inspect { id } => {
-                        let inspection: JobInspection = response(&mut responded).await;
-                        assert_eq!((&inspection.job.id, inspection.spec.map(|spec| spec.id)), (&id, Some(id.clone())));
-                    }
-                    PeerRequest::Sockets { .. } => {
-                        let sockets: Vec<api::sockets::SocketDescription> = response(&mut responded).await;
-                        let states: Vec<_> = sockets.iter().map(|socket| socket.state.as_str()).collect();
-                        assert_eq!(states, ["LISTEN", "ESTAB", "ESTAB", "UNCONN"]);
-                    }
-                    PeerRequest::Kill { signal, .. } => assert_eq!((signal, response(&mut responded).await), (15, ())),
-                    PeerRequest::Remove { .. } => response(&mut responded).await,
-                    PeerRequest::TailOffset { lines, .. } => {
-                        assert_eq!((lines, response::<u64>(&mut responded).await), (1, 0));
-                    }
-                    PeerRequest::Watch { prefix, .. } => {
-                        next::<Result<(), StoreError>>(&mut responded).await.unwrap();
-                        let changes: Vec<cluster_addr::store::Change> = rest(responded).await;
-                        assert!(changes.len() > 10 && changes.iter().all(|change| change.key.starts_with(&prefix)));
-                        break;
-                    }
-                    PeerRequest::Attach { follow, tail, input, .. } => {
-                        assert_eq!((follow, tail), (input, None));
-                        response::<()>(&mut responded).await;
-                        let events: Vec<AttachEvent> = rest(responded).await;
-                        let last = if follow { AttachEvent::Exited(Exit::Code(0)) } else { AttachEvent::CaughtUp };
-                        assert_eq!(events.last(), Some(&last));
-                        let typed = AttachInput::Stdin { offset: 0, bytes: b"typed".to_vec() };
-                        let expected = if input { vec![typed, AttachInput::StdinEof] } else { Vec::new() };
-                        assert_eq!(rest::<AttachInput>(asked).await, expected);
-                        break;
-                    }
-                    PeerRequest::Capture { snap_length, .. } => {
-                        assert_eq!(snap_length, 262_144);
-                        response::<()>(&mut responded).await;
-                        let events: Vec<CaptureEvent> = rest(responded).await;
-                        assert!(events.iter().all(|event| matches!(event, CaptureEvent::Packets { .. })));
-                        break;
-                    }
-                    PeerRequest::Move { sockets, .. } => {
-                        assert_eq!(sockets, SocketPlacement::Along);
-                        response::<()>(&mut responded).await;
-                        let last = rest::<MigrationEvent>(responded).await.pop();
-                        assert_matches!(last, Some(MigrationEvent::Done(MigrationOutcome::Moved(_))));
-                        break;
-                    }
-                    // The rest of the stream belongs to the shims.
-                    PeerRequest::Relay { from, .. } => {
-                        assert_eq!((from.name, from.hops.len(), response(&mut responded).await), (hello.node, 1, ()));
-                        break;
-                    }
-                    PeerRequest::Offer(offer) => {
-                        assert_eq!(
-                            (&offer.source.name, offer.record.id.as_str()),
-                            (&hello.node, offer.spec.id.as_str())
-                        );
-                        assert_eq!(response::<OfferResponse>(&mut responded).await, OfferResponse::Accepted);
-                        break;
-                    }
-                    other => panic!("the fixtures have no {other:?}"),
-                }
-            }
-        }
-        assert_eq!(seen.len(), 15, "{seen:?}");
+    async fn the_welcome_of_the_first_release_names_its_version() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/fixtures/peers/11-B-A.answered");
+        let reply: Reply<Welcome> = read(&mut &std::fs::read(path).unwrap()[..]).await.unwrap().unwrap();
+        assert_eq!(Result::from(reply).unwrap().version, "0.1.0");
     }
 
     proptest! {
