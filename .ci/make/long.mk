@@ -96,16 +96,16 @@ replicas: quick test-packages ## Test failing members of the store (needs root, 
 cloud: quick test-packages ## Drain, reboot and cut off the nodes of an imitated cloud under load (needs root)
 	$(LIVE) cloud --ignored=all --threads=2
 
-# The binaries of the earlier releases. By default they are built from their commits.
+# The binaries of releases 0.2.0 to 0.5.0. By default they are built from their commits. Only the last one shares a cluster
+# with this release; the others write the data that it must open.
 BUILT_RELEASE := $(TARGET_DIR)/releases/%/migd
-MIGD_FORMER ?= $(TARGET_DIR)/releases/4a4840d/migd
 MIGD_SECOND ?= $(TARGET_DIR)/releases/b9b7d21/migd
 MIGD_THIRD ?= $(TARGET_DIR)/releases/3acf429/migd
 MIGD_FOURTH ?= $(TARGET_DIR)/releases/dcb752f/migd
 MIGD_FIFTH ?= $(TARGET_DIR)/releases/8c5aba45/migd
-RELEASES := $(MIGD_FORMER) $(MIGD_SECOND) $(MIGD_THIRD) $(MIGD_FOURTH) $(MIGD_FIFTH)
+RELEASES := $(MIGD_SECOND) $(MIGD_THIRD) $(MIGD_FOURTH) $(MIGD_FIFTH)
 MISSING_RELEASES := $(patsubst $(BUILT_RELEASE),%,$(filter $(BUILT_RELEASE),$(filter-out $(wildcard $(RELEASES)),$(RELEASES))))
-WITH_RELEASES := $(foreach name,MIGD_FORMER MIGD_SECOND MIGD_THIRD MIGD_FOURTH MIGD_FIFTH,$(name)=$(abspath $($(name))))
+WITH_RELEASES := $(foreach name,MIGD_SECOND MIGD_THIRD MIGD_FOURTH MIGD_FIFTH,$(name)=$(abspath $($(name))))
 
 $(BUILT_RELEASE):
 	$(COMPILER_MEMORY) .ci/earlier-release $* $(TARGET_DIR)/releases
@@ -115,6 +115,9 @@ $(BUILT_RELEASE)-kubernetes:
 
 releases: quick test-packages $(RELEASES) ## Upgrade clusters of the earlier releases under running jobs (needs root; builds each once)
 	$(WITH_RELEASES) $(LIVE) releases --ignored=only --threads=2
+
+rolling-upgrades: quick test-packages $(MIGD_FIFTH) ## Upgrade a cluster of the previous release under load, 20 times (needs root; ROUNDS=N)
+	$(WITH_RELEASES) ROUNDS=$(or $(ROUNDS),20) $(LIVE) releases rolling:: --ignored=only
 
 # Seconds per fuzz target, and the targets (default: all).
 FUZZ_SECONDS ?= 300

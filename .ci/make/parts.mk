@@ -131,7 +131,7 @@ part-containers:
 # CLUSTERS=N runs that many tests at once.
 part-kubernetes: build-kubernetes
 	@tests/kubernetes/cluster tools || $(call skip,can't install Kubernetes: see tests/kubernetes/tools)
-	$(MAKE) $(MIGD_FOURTH)-kubernetes
+	$(MAKE) $(MIGD_FIFTH)-kubernetes
 	$(WITH_RELEASES) $(SLOW_TESTS) --threads=$(or $(CLUSTERS),1)
 
 part-releases:

@@ -1,16 +1,16 @@
-//! Release 0.4.0 and this one exchange a job whose sockets hold data in both directions.
+//! The previous release and this one exchange a job whose sockets hold data in both directions.
 
 use lab::Disks;
 use tests::fixture::binary;
 use tests::streams::{JOB, Pace, Streams, Transfer};
 
-use super::mixed::{FOURTH, Mixed};
+use super::mixed::{FIFTH, Mixed};
 
 const CLIENTS: u64 = 6;
 
 fn exchange(engine: &str) {
     for upgraded in ["A", "B"] {
-        let mut lab = Mixed::new(FOURTH, 2, Disks::Separate);
+        let mut lab = Mixed::new(FIFTH, 2, Disks::Separate);
         lab.upgrade(&[upgraded]);
         let (fixture, streams) = (&lab.fixture, Streams::start(&lab.fixture, engine));
         // The FINs of the short transfers are queued too.
@@ -29,7 +29,7 @@ fn exchange(engine: &str) {
             for (from, to) in [("A", "B"), ("B", "A"), ("A", "B")] {
                 streams.wait_until_queued(fixture, CLIENTS * 200_000);
                 fixture.move_job(JOB, from, to);
-                lab.wait_for_shim(to, &if to == upgraded { binary() } else { FOURTH.binary() });
+                lab.wait_for_shim(to, &if to == upgraded { binary() } else { FIFTH.binary() });
             }
         });
     }

@@ -1,17 +1,17 @@
-//! Release 0.4.0 and this one keep each other's standby copies, and exchange a job with binds and several containers.
-//! Its copies of all kinds survive an upgrade.
+//! The previous release and this one keep each other's standby copies, and exchange a job with binds and several
+//! containers. Copies of all kinds survive an upgrade.
 
 use api::{JobEntry, JobState, unix_ms};
 use lab::Disks;
-use tests::cli::{assert_says, expect};
+use tests::cli::{assert_says, expect, retry};
 use tests::wait::wait_until;
 
-use super::mixed::{FOURTH, Mixed};
+use super::mixed::{FIFTH, FOURTH, Mixed, Release};
 
 #[test]
 #[ignore = "slow: needs earlier releases"]
 fn the_job_and_its_standby_copy_swap_releases() {
-    let mut lab = Mixed::new(FOURTH, 2, Disks::Separate);
+    let mut lab = Mixed::new(FIFTH, 2, Disks::Separate);
     lab.upgrade(&["B"]);
     let (fixture, root) = (&lab.fixture, lab.fixture.path("root"));
     let migd = |line: &str| expect(fixture, "A", &Vec::from_iter(line.split(' ')), 0);
@@ -32,8 +32,25 @@ fn the_job_and_its_standby_copy_swap_releases() {
 #[test]
 #[ignore = "slow: needs earlier releases"]
 fn a_job_fails_over_after_its_copies_were_upgraded() {
-    let mut lab = Mixed::new(FOURTH, 4, Disks::Separate);
-    let migd = |lab: &Mixed, line: &str| expect(&lab.fixture, "A", &Vec::from_iter(line.split(' ')), 0);
+    fail_over_after_upgrade(FIFTH, |lab, node| lab.upgrade(&[node]));
+}
+
+#[test]
+#[ignore = "slow: needs earlier releases"]
+fn a_job_fails_over_to_the_copies_that_the_fourth_release_has_stored() {
+    fail_over_after_upgrade(FOURTH, |lab, node| {
+        if node == "D" {
+            lab.migd("stop db", &[]);
+            lab.upgrade_at_once();
+            retry(&lab.fixture, "A", "start db");
+        }
+    });
+}
+
+/// `upgrade` is called for each node, and first for node D.
+fn fail_over_after_upgrade(release: Release, upgrade: impl Fn(&mut Mixed, &str)) {
+    let mut lab = Mixed::new(release, 4, Disks::Separate);
+    let migd = |lab: &Mixed, line: &str| lab.migd(line, &[]);
     let write = |lab: &Mixed, name: &str| {
         migd(lab, &format!("exec db touch /srv/managed/{name} /srv/files/{name}"));
         migd(lab, "exec db sync -f /srv/managed /srv/files");
@@ -42,7 +59,7 @@ fn a_job_fails_over_after_its_copies_were_upgraded() {
         let since_ms = Some(unix_ms());
         wait_until(&format!("job db is protected on node {node} by node {standby}"), || {
             let jobs: Vec<JobEntry> =
-                serde_json::from_slice(&lab.fixture.try_migd("A", &["ps", "--json"]).stdout).unwrap_or_default();
+                serde_json::from_slice(&lab.try_migd("A", &["ps", "--json"]).stdout).unwrap_or_default();
             jobs.iter().any(|job| {
                 let copy = job.service.standby.as_ref().filter(|it| it.node.as_deref() == Some(standby));
                 (job.state, job.node.as_str()) == (JobState::Running, node)
@@ -70,7 +87,7 @@ fn a_job_fails_over_after_its_copies_were_upgraded() {
     await_job(&lab, "C", "D");
 
     for node in ["D", "A", "C", "B"] {
-        lab.upgrade(&[node]);
+        upgrade(&mut lab, node);
         write(&lab, node);
         await_job(&lab, "C", "D");
     }

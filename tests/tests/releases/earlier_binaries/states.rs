@@ -1,7 +1,7 @@
-//! A cluster of an earlier release with jobs in every state is upgraded node by node, under an open connection.
+//! A cluster of an earlier release with jobs in every state is upgraded under an open connection.
 
 use lab::Disks;
-use tests::cli::{expect, migd, words};
+use tests::cli::{expect, migd, retry, words};
 use tests::counter::Counter;
 use tests::wait::wait_until;
 
@@ -31,7 +31,7 @@ fn every_job_of_the_fifth_release_starts_moves_and_has_its_data_afterwards() {
 
 fn upgrade_with_jobs(release: Release) {
     let mut lab = Mixed::new(release, 3, Disks::Separate);
-    let mut counter = Counter::new(&lab.fixture, lab.fixture.serve_redis());
+    let mut counter = Counter::new(&lab.fixture, lab.serve_redis("redis", ""));
     let (root, file) = (lab.fixture.path("root"), lab.fixture.path("job"));
     lab.fixture.sh("A", &format!("mkdir -p {root}/bin; cp /bin/busybox {root}/bin; for p in sh cat sleep; do ln -s busybox {root}/bin/$p; done"));
     for (index, job) in JOBS.into_iter().enumerate() {
@@ -40,23 +40,9 @@ fn upgrade_with_jobs(release: Release) {
             1 => format!("--rootfs {root}"),
             _ => format!("-v /srv/{job}:/mnt"),
         };
-        expect(
-            &lab.fixture,
-            "A",
-            &words(
-                &format!(
-                    "run -d --node B --name {job} --restart=unless-stopped --stop-timeout 0 -w / {storage} -- sh -c"
-                ),
-                &[PROGRAM],
-            ),
-            0,
-        );
-        expect(
-            &lab.fixture,
-            "A",
-            &words(&format!("exec {job} sh -c"), &[&format!("busybox mkdir -p /mnt; echo {job} >/mnt/data")]),
-            0,
-        );
+        let options = format!("--node B --name {job} --restart=unless-stopped --stop-timeout 0 -w / {storage}");
+        lab.migd(&format!("run -d {options} -- sh -c"), &[PROGRAM]);
+        lab.migd(&format!("exec {job} sh -c"), &[&format!("busybox mkdir -p /mnt; echo {job} >/mnt/data")]);
     }
     for line in [
         "stop stopped started-on restarting",
@@ -65,15 +51,22 @@ fn upgrade_with_jobs(release: Release) {
         "stop moved",
         "start started-on --on A",
     ] {
-        migd(&lab.fixture, line, 0);
+        lab.migd(line, &[]);
     }
     lab.fixture.sh("B", "touch /srv/restarting/fail");
-    migd(&lab.fixture, "start restarting", 0);
-    expect(&lab.fixture, "A", &words("checkpoint checkpointed -o", &[&file]), 0);
+    lab.migd("start restarting", &[]);
+    lab.migd("checkpoint checkpointed -o", &[&file]);
 
-    for node in ["B", "A", "C"] {
-        lab.upgrade(&[node]);
+    if release.version == FIFTH.version {
+        for node in ["B", "A", "C"] {
+            lab.upgrade(&[node]);
+            counter.steps(50);
+        }
+    } else {
+        lab.upgrade_at_once();
         counter.steps(50);
+        // Its shim is too old to migrate it.
+        retry(&lab.fixture, "A", "restart running");
     }
     lab.fixture.sh("B", "rm /srv/restarting/fail");
     expect(&lab.fixture, "A", &words("restore", &[&file]), 0);
