@@ -16,7 +16,7 @@ use daemon_node::store::census::{self, Census};
 use daemon_node::store::manifests::{self, Records, Status};
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::{self, Backoff, boxed};
-use lifecycle::{Claim, Custody, Event, Orphan};
+use lifecycle::{Custody, Event, Orphan, Ownership};
 
 use crate::context::JobContext;
 use crate::{receipts, tombstones};
@@ -95,8 +95,8 @@ async fn sweep(node: &Arc<JobContext>) -> Result<bool, ApiError> {
 /// Whether a driver has nothing to learn from these records.
 fn agrees(status: &JobStatus, records: &Records, node: &str, restore: u64) -> bool {
     let (stored, version) = (records.seen_from(node), status.state.version);
-    stored.entry.is_some_and(|entry| entry.is_own && entry.custody == Custody::Held && entry.version == version)
-        && stored.claim == (!status.is_released).then_some(Claim::Own(version.epoch))
+    stored.manifest.is_some_and(|entry| entry.is_own && entry.custody == Custody::Held && entry.version == version)
+        && stored.ownership == (!status.is_released).then_some(Ownership::Own(version.epoch))
         && status.state.restore == restore
         && status.restart_at_ms.is_none()
 }

@@ -1,14 +1,14 @@
 //! A job's lifecycle, from `migd run` until `migd rm`, as a state machine without I/O.
 //!
 //! One node *holds* a job: it has the job's directory, and a [`Machine`] for it. The machine compares the job's
-//! [`State`], its processes and its [records in the store](Stored), and asks for the next [`Effect`] that brings them
+//! [`State`], its processes and its [records in the store](StoreView), and asks for the next [`Effect`] that brings them
 //! into agreement. A machine that is built from the disk after a crash therefore continues where the last one stopped.
 //!
 //! | module | purpose |
 //! | --- | --- |
 //! | `state` | the job's state on its node's disk |
-//! | `stored` | its manifest and its claim in the cluster store |
-//! | `standing` | whether a node holds the job, given both |
+//! | `store_view` | its manifest and its claim in the cluster store |
+//! | `role` | whether a node holds the job, given both |
 //! | `messages` | the machine's inputs and outputs |
 //! | `machine` | admits requests, chooses effects, and applies their outcomes |
 //! | `orphans` | the rules for records whose node doesn't have the job |
@@ -33,9 +33,9 @@ mod machine;
 mod messages;
 mod orphans;
 mod receipts;
-mod standing;
+mod role;
 mod state;
-mod stored;
+mod store_view;
 
 pub use machine::{Machine, Progress};
 pub use messages::{
@@ -45,4 +45,4 @@ pub use messages::{
 pub use orphans::Orphan;
 pub use receipts::{Correction, Receipt};
 pub use state::{Intent, STABLE_AFTER_MS, State, Termination, Transit, Version};
-pub use stored::{Claim, Custody, Entry, Stored};
+pub use store_view::{Custody, ManifestView, Ownership, StoreView};

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use crate::state::{State, Termination, Version};
-use crate::stored::Stored;
+use crate::store_view::StoreView;
 
 /// A job's definition, of which the machine needs to know little.
 pub trait Definition: Clone + Debug {
@@ -220,9 +220,9 @@ pub enum Outcome<D> {
     /// It returns nothing.
     Done,
     /// The job's records now.
-    Stored(Stored),
+    Stored(StoreView),
     /// The job can be launched with this definition, in which its volumes are resolved.
-    Ready(D, Option<Stored>),
+    Ready(D, Option<StoreView>),
 }
 
 /// The reason why an effect has failed.

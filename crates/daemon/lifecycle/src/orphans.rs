@@ -1,7 +1,7 @@
 //! The rules for a job that the store lists on a node that doesn't have it.
 
 use crate::state::Intent;
-use crate::stored::{Claim, Custody, Stored};
+use crate::store_view::{Custody, Ownership, StoreView};
 
 /// The reason why a node lacks a job. In each case the node releases the claim, if it has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,18 +19,18 @@ pub enum Orphan {
 impl Orphan {
     /// Judges a job that this node doesn't have. `is_from_backup` is whether the records may be older than this node's
     /// disk. Returns `None` if they need no change.
-    pub fn of(stored: &Stored, is_from_backup: bool) -> Option<Orphan> {
-        match (stored.claim, stored.entry) {
-            (Some(Claim::Own(epoch)), Some(entry)) if entry.version.epoch > epoch && !entry.is_own => {
+    pub fn of(stored: &StoreView, is_from_backup: bool) -> Option<Orphan> {
+        match (stored.ownership, stored.manifest) {
+            (Some(Ownership::Own(epoch)), Some(manifest)) if manifest.version.epoch > epoch && !manifest.is_own => {
                 return Some(Orphan::Outdated);
             }
-            (Some(Claim::Own(_)), _) => {}
-            (Some(claim), Some(entry)) if claim.epoch() >= entry.version.epoch => return None,
-            (_, Some(entry)) if entry.is_own && entry.custody == Custody::Held => {}
+            (Some(Ownership::Own(_)), _) => {}
+            (Some(claim), Some(manifest)) if claim.epoch() >= manifest.version.epoch => return None,
+            (_, Some(manifest)) if manifest.is_own && manifest.custody == Custody::Held => {}
             _ => return None,
         }
-        Some(match stored.entry {
-            Some(entry) if entry.version.intent == Intent::Remove => Orphan::Removed,
+        Some(match stored.manifest {
+            Some(manifest) if manifest.version.intent == Intent::Remove => Orphan::Removed,
             _ if is_from_backup => Orphan::Missing,
             _ => Orphan::Lost,
         })

@@ -5,7 +5,7 @@
 //! such a command waits until all nodes have registered.
 
 use crate::state::{Intent, Version};
-use crate::stored::{Custody, Entry, Stored};
+use crate::store_view::{Custody, ManifestView, StoreView};
 
 /// The manifest that a stop or a removal has written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,12 +32,12 @@ pub enum Correction {
 impl Receipt {
     /// Compares the receipt with the records as the job's node sees them. `has_run_since` is whether that node has
     /// recorded a later run, which is possible if the receipt's node was forgotten meanwhile.
-    pub fn correct(&self, stored: &Stored, has_run_since: bool) -> Option<Correction> {
+    pub fn correct(&self, stored: &StoreView, has_run_since: bool) -> Option<Correction> {
         let Version { epoch, starts, intent, .. } = self.version;
-        let claimed = stored.claim.map(|claim| claim.epoch());
-        let entry = stored.entry.filter(|entry| entry.version.epoch >= epoch);
-        let is_later = claimed.max(entry.map(|entry| entry.version.epoch)) > Some(epoch);
-        if has_run_since || is_later || entry.is_some_and(|entry| entry.custody == Custody::Removed) {
+        let claimed = stored.ownership.map(|claim| claim.epoch());
+        let manifest = stored.manifest.filter(|manifest| manifest.version.epoch >= epoch);
+        let is_later = claimed.max(manifest.map(|manifest| manifest.version.epoch)) > Some(epoch);
+        if has_run_since || is_later || manifest.is_some_and(|manifest| manifest.custody == Custody::Removed) {
             return None;
         }
         // A removed job that may still run needs its addresses, so it is only stopped.
@@ -46,13 +46,13 @@ impl Receipt {
             return Some(Correction::Bury);
         }
         // The starts of an earlier epoch prove nothing, because a restore from a checkpoint resets their count.
-        match entry {
+        match manifest {
             // A start after the stop would have begun a new epoch.
-            Some(Entry { version, .. }) if (version.epoch, version.intent) == (epoch, Intent::Run) => {
+            Some(ManifestView { version, .. }) if (version.epoch, version.intent) == (epoch, Intent::Run) => {
                 Some(Correction::Stop(starts.max(version.starts)))
             }
-            Some(entry) if (entry.version.starts, entry.version.intent) >= (starts, intent) => None,
-            _ if entry.is_some() || claimed == Some(epoch) => Some(Correction::Stop(starts)),
+            Some(manifest) if (manifest.version.starts, manifest.version.intent) >= (starts, intent) => None,
+            _ if manifest.is_some() || claimed == Some(epoch) => Some(Correction::Stop(starts)),
             _ => Some(Correction::Replace),
         }
     }
@@ -61,15 +61,15 @@ impl Receipt {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stored::Claim;
+    use crate::store_view::Ownership;
 
     #[test]
     fn a_removed_job_that_may_still_run_is_stopped_once() {
         let version = |intent| Version { epoch: 2, starts: 1, intent, ..Version::default() };
         let receipt = Receipt { version: version(Intent::Run), is_removed: true, fails_over: false };
         for (intent, expected) in [(Intent::Run, Some(Correction::Stop(1))), (Intent::Stop, None)] {
-            let entry = Some(Entry { is_own: true, version: version(intent), custody: Custody::Held });
-            let stored = Stored { entry, claim: Some(Claim::Own(2)), ..Stored::default() };
+            let manifest = Some(ManifestView { is_own: true, version: version(intent), custody: Custody::Held });
+            let stored = StoreView { manifest, ownership: Some(Ownership::Own(2)), ..StoreView::default() };
             assert_eq!(receipt.correct(&stored, false), expected, "{intent:?}");
         }
     }
@@ -78,9 +78,12 @@ mod tests {
     fn a_stop_overrides_an_earlier_epoch_with_more_starts() {
         let version = |epoch, starts, intent| Version { epoch, starts, intent, ..Version::default() };
         let receipt = Receipt { version: version(9, 1, Intent::Stop), is_removed: false, fails_over: true };
-        let entry = Some(Entry { is_own: false, version: version(6, 5, Intent::Run), custody: Custody::Held });
-        for (claim, expected) in [(Claim::Foreign(6), Correction::Replace), (Claim::Own(9), Correction::Stop(1))] {
-            let stored = Stored { entry, claim: Some(claim), ..Stored::default() };
+        let manifest =
+            Some(ManifestView { is_own: false, version: version(6, 5, Intent::Run), custody: Custody::Held });
+        for (claim, expected) in
+            [(Ownership::Foreign(6), Correction::Replace), (Ownership::Own(9), Correction::Stop(1))]
+        {
+            let stored = StoreView { manifest, ownership: Some(claim), ..StoreView::default() };
             assert_eq!(receipt.correct(&stored, false), Some(expected), "{claim:?}");
         }
     }

@@ -77,7 +77,7 @@ pub struct State {
     pub version: Version,
     /// The epoch with which the job was offered to this node; 0 if it was created here.
     pub since_epoch: u64,
-    /// The [`Stored::restore`](crate::Stored::restore) of the store that last agreed with this state.
+    /// The [`StoreView::restore`](crate::StoreView::restore) of the store that last agreed with this state.
     pub restore: u64,
     /// Set while another node may hold the job.
     pub transit: Option<Transit>,

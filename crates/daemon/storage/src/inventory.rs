@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use volumes::{Baseline, Location, Storage};
 
-/// The extension of an [`Entry`].
+/// The extension of an [`InventoryEntry`].
 pub const ENTRY: &str = "json";
 /// The extension of the time by which a transfer had ended: see [`super::leaving`].
 pub const LEAVING: &str = "leaving";
@@ -27,7 +27,7 @@ pub const ORIGINS: &str = "origins";
 /// A volume as it was when it last arrived on this node, or got a job or a standby copy there. That is the lineage of the
 /// node's copy.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Entry {
+pub struct InventoryEntry {
     pub record: VolumeRecord,
     /// For a directory: the mount point of its file system, and those beneath it.
     pub mount_points: Vec<PathBuf>,
@@ -36,13 +36,13 @@ pub struct Entry {
 /// Records that this node's copy is the current one or a standby copy, or is about to become it.
 pub fn note(storage: &Storage, volume: &VolumeRecord) {
     let mount_points = volume.directory().and_then(|path| mount_points(storage, Path::new(path))).unwrap_or_default();
-    let entry = Entry { record: volume.clone(), mount_points };
+    let entry = InventoryEntry { record: volume.clone(), mount_points };
     write(storage, &volume.id, ENTRY, host::json::to_vec(&entry).ok());
     write(storage, &volume.id, LEAVING, None);
     write(storage, &volume.id, UNCLAIMED, None);
 }
 
-pub fn entry(storage: &Storage, id: &str) -> Option<Entry> {
+pub fn entry(storage: &Storage, id: &str) -> Option<InventoryEntry> {
     read(storage, id, ENTRY)
 }
 

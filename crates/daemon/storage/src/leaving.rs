@@ -100,7 +100,7 @@ async fn settle_one(node: &Arc<StorageContext>, id: String) -> Result<(), ApiErr
         let (_lock, deadline_ms) = (lock, inventory::read::<u64>(&node.volumes, &id, LEAVING));
         // A failover on a node of release 0.4 begins no generation.
         let has_other_job = inventory::entry(&node.volumes, &id)
-            .is_some_and(|inventory::Entry { record, .. }| record.job.is_some() && record.job != volume.job);
+            .is_some_and(|inventory::InventoryEntry { record, .. }| record.job.is_some() && record.job != volume.job);
         let record = copies::seen_from(&node.name, &volume);
         if !has_other_job
             && !record.is_here

@@ -9,7 +9,7 @@ use api::{ApiError, CopyStatus, CopyView, ErrorKind};
 use cluster_addr::VolumeRecord;
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::peer::protocol::storage::{Deletion, Options, Verdict};
-use lifecycle::copies::{self as rules, Standing, VolumeCopy};
+use lifecycle::copies::{self as rules, Relation, VolumeCopy};
 use volumes::{Baseline, CopyState, Lock, Mark, Selection, StorageError, Time};
 
 use crate::context::StorageContext;
@@ -81,11 +81,11 @@ pub(crate) fn describe(node: &StorageContext, volume: &VolumeRecord) -> Result<O
 
 pub(crate) fn view(node: &StorageContext, volume: &VolumeRecord, copy: &VolumeCopy) -> Result<CopyView> {
     let record = seen_from(&node.name, volume);
-    let state = match copy.standing(&record) {
-        Standing::Current => CopyStatus::Current,
-        Standing::Stale => CopyStatus::Stale,
-        Standing::Diverged => CopyStatus::Diverged,
-        Standing::Partial => CopyStatus::Partial,
+    let state = match copy.relation(&record) {
+        Relation::Current => CopyStatus::Current,
+        Relation::Stale => CopyStatus::Stale,
+        Relation::Diverged => CopyStatus::Diverged,
+        Relation::Partial => CopyStatus::Partial,
     };
     let since_ms = copy.complete_until_ms(&record).filter(|_| state != CopyStatus::Current);
     let path = node.volumes.path(&location(volume))?.display().to_string();

@@ -13,7 +13,7 @@ use daemon_node::peer::request;
 use daemon_node::store::census::Census;
 use daemon_node::store::handle::Store;
 use daemon_node::task::boxed;
-use lifecycle::copies::{Rank, Reclaim, Reclaimed, Registration, User};
+use lifecycle::copies::{LastJob, Rank, Reclaim, Reclaimed, Registration};
 
 use crate::context::StorageContext;
 use crate::own_copy::{self, Scan};
@@ -161,14 +161,14 @@ async fn judge(
     stored: &VolumeRecord,
 ) -> Result<Reclaimed, ApiError> {
     let user = match records::user_of(store, stored).await? {
-        _ if stored.job == own.job => User::Same,
+        _ if stored.job == own.job => LastJob::Same,
         Some(job) => {
             let census = Census::read(store).await?;
             let is_unconfirmed =
                 job.started_ms < census.restore && (census.awaits(&job.owner.node) || job.is_in_file());
-            if is_unconfirmed { User::Idle } else { User::Claimed }
+            if is_unconfirmed { LastJob::Idle } else { LastJob::Claimed }
         }
-        None => User::Idle,
+        None => LastJob::Idle,
     };
     Ok(reclaim.judge(&copies::lineage(own), &copies::lineage(stored), user))
 }

@@ -21,22 +21,22 @@ use crate::connection;
 use crate::context::StorageContext;
 use crate::plan::{Planner, Subject};
 use crate::standby::sender;
-use crate::standby_link::{Claim, Pauses, Refresh, StandbyLink};
+use crate::standby_link::{Pauses, Refresh, RefreshHold, StandbyLink};
 use crate::transfers::{Outgoing, Shared, Transfers};
 
-/// A transfer. Dropping it without [`Departure::commit`] or [`Departure::abort`] leaves the decision to the target.
-pub struct Departure {
+/// A transfer. Dropping it without [`FileTransfer::commit`] or [`FileTransfer::abort`] leaves the decision to the target.
+pub struct FileTransfer {
     node: Arc<StorageContext>,
     planner: Shared,
     /// The job's ID, once its shim may request rounds.
     registered: Option<String>,
     socket: Arc<TcpStream>,
-    /// The link to the target, if that has the job's standby copy, and whether [`Departure::take_standby`] was called.
+    /// The link to the target, if that has the job's standby copy, and whether [`FileTransfer::take_standby`] was called.
     standby: Option<(Arc<StandbyLink>, bool)>,
     _gate: OwnedRwLockReadGuard<()>,
 }
 
-impl Departure {
+impl FileTransfer {
     /// Connects to the target. The inner error means that it keeps one of its copies as it is.
     ///
     /// # Errors
@@ -48,7 +48,7 @@ impl Departure {
         arriving: Arriving,
         job: Subject,
         storage: JobStorage,
-    ) -> Result<Result<Departure, Obstacle>, ApiError> {
+    ) -> Result<Result<FileTransfer, Obstacle>, ApiError> {
         let _reopened = sender::reopen(node, &job.id, target).await?;
         let gate = node.transfers.gate(&job.id, &target.name).read_owned().await;
         let storage = super::resize::for_transfer(node, storage).await?;
@@ -77,7 +77,7 @@ impl Departure {
         let standby = standby.filter(|standby| storage.volumes().any(|volume| standby.has(volume)));
         let mut planner = Planner::new(transfer, &node.volumes, job, storage);
         planner.standby.clone_from(&standby);
-        Ok(Ok(Departure {
+        Ok(Ok(FileTransfer {
             node: Arc::clone(node),
             planner: Arc::new(Mutex::new(Some(planner))),
             registered: None,
@@ -134,7 +134,7 @@ impl Departure {
         self.end(Planner::abort).await;
         if let Some((standby, true)) = self.standby.take() {
             standby.set_migrating(false);
-            standby.claim(Claim::None);
+            standby.hold_refreshes(RefreshHold::None);
         }
     }
 
@@ -147,7 +147,7 @@ impl Departure {
     }
 }
 
-impl Drop for Departure {
+impl Drop for FileTransfer {
     fn drop(&mut self) {
         // This also ends a step that is still running.
         let _ = self.socket.shutdown(Shutdown::Both);

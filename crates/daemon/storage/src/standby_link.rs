@@ -32,8 +32,8 @@ use crate::{connection, copies};
 const CAPTURE_MAX: Duration = Duration::from_millis(60);
 /// How many pauses one refresh may abandon.
 const PAUSES_MAX: usize = 5;
-/// The duration of [`Claim::Briefly`], and how often a refresh checks for the end of a claim.
-const BRIEF_CLAIM: Duration = Duration::from_secs(1);
+/// The duration of [`RefreshHold::Briefly`], and how often a refresh checks for the end of a hold.
+const BRIEF_HOLD: Duration = Duration::from_secs(1);
 const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What a link copies, and where to.
@@ -67,7 +67,7 @@ pub enum Refresh {
 
 /// For how long a migration to the standby's node holds back refreshes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Claim {
+pub(crate) enum RefreshHold {
     None,
     /// Its pause may be about to begin.
     Briefly,
@@ -83,7 +83,7 @@ pub struct StandbyLink {
     channel: Arc<Channel>,
     /// Held by a refresh, and by each step of a migration, which must not come between a capture and its commit.
     turn: tokio::sync::Mutex<()>,
-    claim: Mutex<(Claim, Instant)>,
+    hold: Mutex<(RefreshHold, Instant)>,
     has_point: AtomicBool,
     /// See [`Transfer::set_migrating`].
     is_migrating: AtomicBool,
@@ -137,14 +137,15 @@ impl StandbyLink {
             wait_until_dead(&watched).await;
             guarded.close();
         });
-        let ((turn, has_point, is_migrating), claim) = (Default::default(), Mutex::new((Claim::None, Instant::now())));
+        let ((turn, has_point, is_migrating), hold) =
+            (Default::default(), Mutex::new((RefreshHold::None, Instant::now())));
         let source = Arc::new(Source { spec, node, root });
         let mut link = StandbyLink {
             source: Arc::clone(&source),
             volumes: Vec::new(),
             channel,
             turn,
-            claim,
+            hold,
             has_point,
             is_migrating,
             watchdog,
@@ -178,11 +179,11 @@ impl StandbyLink {
         self.volumes.contains(&copies::location(volume))
     }
 
-    /// Holds back the refreshes that have yet to begin. Only [`Claim::None`] ends a lasting claim.
-    pub(crate) fn claim(&self, claim: Claim) {
-        let mut current = self.claim.lock().unwrap_or_else(PoisonError::into_inner);
-        if (current.0, claim) != (Claim::UntilReleased, Claim::Briefly) {
-            *current = (claim, Instant::now());
+    /// Holds back the refreshes that have yet to begin. Only [`RefreshHold::None`] ends a lasting hold.
+    pub(crate) fn hold_refreshes(&self, hold: RefreshHold) {
+        let mut current = self.hold.lock().unwrap_or_else(PoisonError::into_inner);
+        if (current.0, hold) != (RefreshHold::UntilReleased, RefreshHold::Briefly) {
+            *current = (hold, Instant::now());
         }
     }
 
@@ -200,8 +201,8 @@ impl StandbyLink {
     }
 
     fn is_claimed(&self) -> bool {
-        let (claim, since) = *self.claim.lock().unwrap_or_else(PoisonError::into_inner);
-        claim == Claim::UntilReleased || claim == Claim::Briefly && since.elapsed() < BRIEF_CLAIM
+        let (hold, since) = *self.hold.lock().unwrap_or_else(PoisonError::into_inner);
+        hold == RefreshHold::UntilReleased || hold == RefreshHold::Briefly && since.elapsed() < BRIEF_HOLD
     }
 
     /// Brings the copy to the present, and records that in the job's status.

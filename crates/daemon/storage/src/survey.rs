@@ -6,7 +6,7 @@ use api::{ApiError, CopyStatus, CopyView, ErrorKind, Reply};
 use cluster_addr::{NodeRecord, VolumeRecord};
 use daemon_node::peer::request;
 use daemon_node::task::boxed;
-use lifecycle::copies::{Mark, Standing, Surveyed, VolumeCopy};
+use lifecycle::copies::{Mark, Relation, Surveyed, VolumeCopy};
 use tokio::task::JoinSet;
 
 use crate::context::StorageContext;
@@ -34,13 +34,13 @@ impl Found {
     /// The copies whose states this release knows.
     pub(crate) fn surveyed(&self) -> Vec<Surveyed<&str>> {
         let known = self.copies.iter().filter_map(|copy| {
-            let standing = match copy.state {
-                CopyStatus::Current => Standing::Current,
-                CopyStatus::Stale => Standing::Stale,
-                CopyStatus::Diverged => Standing::Diverged,
-                CopyStatus::Partial => Standing::Partial,
+            let relation = match copy.state {
+                CopyStatus::Current => Relation::Current,
+                CopyStatus::Stale => Relation::Stale,
+                CopyStatus::Diverged => Relation::Diverged,
+                CopyStatus::Partial => Relation::Partial,
             };
-            Some(Surveyed { node: copy.node.as_str(), standing, complete_until_ms: copy.since_ms })
+            Some(Surveyed { node: copy.node.as_str(), relation, complete_until_ms: copy.since_ms })
         });
         known.collect()
     }

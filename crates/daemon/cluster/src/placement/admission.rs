@@ -13,7 +13,7 @@ use daemon_node::task::boxed;
 
 use super::context::PlacementContext;
 use super::labels;
-use super::ledger::{Claim, Ledger, Stage};
+use super::ledger::{AdmittedJob, Ledger, Stage};
 
 /// A job that is about to start. It is assumed to use all of its CPU limit, or one CPU.
 pub fn applicant(definition: &JobDefinition) -> Applicant {
@@ -34,7 +34,7 @@ pub fn applicant(definition: &JobDefinition) -> Applicant {
 /// # Errors
 /// If a constraint forbids that, the node can't run the job's TCP engine, or the store is unreachable.
 #[boxed]
-pub async fn claim_new(node: &PlacementContext, definition: &JobDefinition) -> Result<Claim, ApiError> {
+pub async fn claim_new(node: &PlacementContext, definition: &JobDefinition) -> Result<AdmittedJob, ApiError> {
     check_tcp(node, definition).await?;
     claim(node, applicant(definition), true).await?.map_err(|violation| refusal(node, definition, &violation))
 }
@@ -73,7 +73,7 @@ pub async fn claim(
     node: &PlacementContext,
     job: Applicant,
     is_new: bool,
-) -> Result<Result<Claim, Violation>, ApiError> {
+) -> Result<Result<AdmittedJob, Violation>, ApiError> {
     let labels = labels_for(node, &job).await?;
     Ok(node.ledger.claim(job, is_new, |ledger, job| judge(node, ledger, job, &labels, false)))
 }

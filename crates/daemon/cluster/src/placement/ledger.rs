@@ -23,7 +23,7 @@ pub(crate) enum Stage {
 }
 
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct Booking {
     pub job: Applicant,
     pub stage: Stage,
     token: u64,
@@ -32,12 +32,12 @@ pub(crate) struct Entry {
 /// The entries, and the number of those that were ever made.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    entries: Vec<Entry>,
+    entries: Vec<Booking>,
     version: u64,
 }
 
 impl Ledger {
-    pub(crate) fn entries(&self) -> &[Entry] {
+    pub(crate) fn entries(&self) -> &[Booking] {
         &self.entries
     }
 
@@ -57,7 +57,7 @@ impl Ledger {
 
     fn push(&mut self, job: Applicant, stage: Stage) -> u64 {
         self.version += 1;
-        self.entries.push(Entry { job, stage, token: self.version });
+        self.entries.push(Booking { job, stage, token: self.version });
         self.version
     }
 
@@ -100,21 +100,21 @@ impl SharedLedger {
         job: Applicant,
         is_new: bool,
         check: impl FnOnce(&Ledger, &Applicant) -> Result<(), E>,
-    ) -> Result<Claim, E> {
+    ) -> Result<AdmittedJob, E> {
         let mut ledger = self.lock();
         check(&ledger, &job)?;
-        Ok(Claim { ledger: self.clone(), token: ledger.claim(job, is_new) })
+        Ok(AdmittedJob { ledger: self.clone(), token: ledger.claim(job, is_new) })
     }
 }
 
 /// Counts a job as one of this node. Keep it until the job and its definition are in the registry.
 #[derive(Debug)]
-pub struct Claim {
+pub struct AdmittedJob {
     ledger: SharedLedger,
     token: u64,
 }
 
-impl Drop for Claim {
+impl Drop for AdmittedJob {
     fn drop(&mut self) {
         if let Some(entry) = self.ledger.lock().entries.iter_mut().find(|entry| entry.token == self.token) {
             entry.stage = Stage::Settling(Instant::now());

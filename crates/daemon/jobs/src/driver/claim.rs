@@ -10,7 +10,7 @@ use cluster_addr::store::Transaction;
 use cluster_addr::{AddressChoice, ClusterError, JobId, JobRecord, NewJob};
 use daemon_cluster::network::{gateway, lan_prefixes};
 use daemon_cluster::placement::admission;
-use daemon_cluster::placement::ledger::Claim;
+use daemon_cluster::placement::ledger::AdmittedJob;
 use daemon_node::node::description::Description;
 use daemon_node::node::{Node, locate};
 use daemon_node::store::manifests::{Read, Records, lease_key};
@@ -34,7 +34,7 @@ const ADDRESS_ATTEMPTS_MAX: usize = 16;
 pub struct Ready {
     pub mounts: Prepared,
     /// A job that restarts in place has none, because it has never left the node.
-    pub admission: Option<Claim>,
+    pub admission: Option<AdmittedJob>,
 }
 
 /// See [`lifecycle::Effect::Claim`].
@@ -133,7 +133,7 @@ async fn admit(
     writer: &Writer,
     step: &Step,
     definition: &JobDefinition,
-) -> Result<Option<Claim>, ApiError> {
+) -> Result<Option<AdmittedJob>, ApiError> {
     let Description { id, name, .. } = &step.description;
     // A new job was checked before its image was fetched.
     if !step.is_new {

@@ -19,7 +19,7 @@ use daemon_node::store::restart_record;
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_storage::registration;
 use lifecycle::copies::Reclaim;
-use lifecycle::{Intent, Stored, Version, Write};
+use lifecycle::{Intent, StoreView, Version, Write};
 
 use super::{Failure, Step};
 use crate::context::JobContext;
@@ -46,8 +46,8 @@ impl Writer {
         Writer { records: Records::empty(id), restore: None, is_complete: false }
     }
 
-    pub fn seen_from(&self, node: &str) -> Stored {
-        Stored { restore: self.restore(), is_complete: self.is_complete, ..self.records.seen_from(node) }
+    pub fn seen_from(&self, node: &str) -> StoreView {
+        StoreView { restore: self.restore(), is_complete: self.is_complete, ..self.records.seen_from(node) }
     }
 
     /// The job's claim, if this node has it.
@@ -60,7 +60,7 @@ impl Writer {
         self.records.manifest().map_or_else(|| step.description.own_volumes(), |it| it.own_volumes.clone())
     }
 
-    pub async fn read(&mut self, node: &JobContext, step: &Step) -> Result<Stored, ApiError> {
+    pub async fn read(&mut self, node: &JobContext, step: &Step) -> Result<StoreView, ApiError> {
         let store = &*node.store;
         let client = store.cluster().map(|_| store.client())?;
         let restore = Read::<RestoreRecord>::get(&*client, RESTORED).await;
@@ -79,7 +79,7 @@ impl Writer {
         step: &Step,
         write: Write,
         version: Version,
-    ) -> Result<Stored, Failure> {
+    ) -> Result<StoreView, Failure> {
         let (store, description) = (&*node.store, &step.description);
         let known = description.claim(version.epoch).or_else(|| self.records.job().cloned());
         let job = known.ok_or(Failure::Conflict)?;
@@ -207,7 +207,7 @@ impl Writer {
         step: &Step,
         mut job: JobRecord,
         version: Version,
-    ) -> Result<Stored, Failure> {
+    ) -> Result<StoreView, Failure> {
         let description = &step.description;
         let running = node.jobs.get(job.id.as_str()).filter(|_| step.exit.is_none());
         let storage = &description.storage.storage;

@@ -88,7 +88,7 @@ pub struct Record {
 
 /// The relation of a copy to the current one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum Relation {
     /// It is the current one.
     Current,
     /// The current copy has all its writes.
@@ -164,13 +164,13 @@ impl VolumeCopy {
     }
 
     /// Compares the copy with the current one.
-    pub fn standing(&self, record: &Record) -> Standing {
+    pub fn relation(&self, record: &Record) -> Relation {
         match self.mark {
-            _ if self.is_current(record) => Standing::Current,
-            _ if self.is_modified || self.is_abandoned(&record.lineage) => Standing::Diverged,
-            _ if self.is_altered => Standing::Partial,
-            Mark::Partial => Standing::Partial,
-            Mark::Complete(_) | Mark::Stale(_) => Standing::Stale,
+            _ if self.is_current(record) => Relation::Current,
+            _ if self.is_modified || self.is_abandoned(&record.lineage) => Relation::Diverged,
+            _ if self.is_altered => Relation::Partial,
+            Mark::Partial => Relation::Partial,
+            Mark::Complete(_) | Mark::Stale(_) => Relation::Stale,
         }
     }
 
@@ -273,7 +273,7 @@ impl VolumeCopy {
 
     /// Whether the copy may be set aside under another name, so that the node can get the volume again.
     pub fn is_superseded(&self, record: &Record) -> bool {
-        !self.is_in_use && !record.is_here && self.standing(record) == Standing::Diverged
+        !self.is_in_use && !record.is_here && self.relation(record) == Relation::Diverged
     }
 
     /// What to record about a copy that is set aside at `now_ms`.
@@ -289,10 +289,10 @@ impl VolumeCopy {
     /// If the copy is in use or may be current. Without `with_diverged`, also if it has writes of its own.
     pub fn prune(&self, record: &Record, with_diverged: bool) -> Result<(), Refusal> {
         self.attach()?;
-        match (self.mark, self.standing(record)) {
+        match (self.mark, self.relation(record)) {
             _ if record.is_here => Err(Refusal::MayBeCurrent),
             _ if with_diverged => Ok(()),
-            (_, Standing::Diverged) => Err(Refusal::Diverged),
+            (_, Relation::Diverged) => Err(Refusal::Diverged),
             (Mark::Complete(_), _) => Err(Refusal::MayBeCurrent),
             _ => Ok(()),
         }
@@ -320,8 +320,8 @@ impl VolumeCopy {
 pub struct Surveyed<N> {
     /// The node that has it.
     pub node: N,
-    /// See [`VolumeCopy::standing`].
-    pub standing: Standing,
+    /// See [`VolumeCopy::relation`].
+    pub relation: Relation,
     /// See [`VolumeCopy::complete_until_ms`].
     pub complete_until_ms: Option<u64>,
 }
@@ -329,7 +329,7 @@ pub struct Surveyed<N> {
 /// The nodes whose copies protect a job that has a standby, whether or not they are being refreshed: the node that the
 /// job has `named`, and the one with the newest copy, on which it would restart.
 pub fn spared_by_prune<N: Copy + PartialEq>(copies: &[Surveyed<N>], named: Option<N>) -> Vec<N> {
-    let old = || copies.iter().filter(|copy| matches!(copy.standing, Standing::Stale | Standing::Partial));
+    let old = || copies.iter().filter(|copy| matches!(copy.relation, Relation::Stale | Relation::Partial));
     let newest_ms = old().filter_map(|copy| copy.complete_until_ms).max();
     let is_newest = |copy: &Surveyed<N>| newest_ms.is_some() && copy.complete_until_ms == newest_ms;
     old().filter(|copy| is_newest(copy) || Some(copy.node) == named).map(|copy| copy.node).collect()
@@ -346,7 +346,7 @@ pub struct Reclaim {
 
 /// The last job of a volume according to its record, as a job that is claimed again sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum User {
+pub enum LastJob {
     /// That job itself.
     Same,
     /// None, or another job without a claim. One from a backup doesn't count until its node has registered.
@@ -368,12 +368,12 @@ pub enum Reclaimed {
 
 impl Reclaim {
     /// `own` is the lineage of the job's last run, and `stored` that in the record.
-    pub fn judge(self, own: &Lineage, stored: &Lineage, user: User) -> Reclaimed {
+    pub fn judge(self, own: &Lineage, stored: &Lineage, user: LastJob) -> Reclaimed {
         match (stored.generation > own.generation, user) {
-            (true, User::Idle | User::Claimed) => Reclaimed::Taken,
-            (true, User::Same) => Reclaimed::Unchanged,
+            (true, LastJob::Idle | LastJob::Claimed) => Reclaimed::Taken,
+            (true, LastJob::Same) => Reclaimed::Unchanged,
             // Shared storage keeps its generation when it gets another job, and so does any volume in release 0.4.
-            (false, User::Claimed) => Reclaimed::Taken,
+            (false, LastJob::Claimed) => Reclaimed::Taken,
             _ if self.is_running || self.is_after_restore => Reclaimed::Rewritten,
             _ => Reclaimed::Unchanged,
         }

@@ -13,9 +13,9 @@ mod requests;
 use std::collections::VecDeque;
 
 use crate::messages::{Cause, Definition, Effect, End, Operation, Refusal, Signal, Ticket};
-use crate::standing::Standing;
+use crate::role::Role;
 use crate::state::{DELAY_MIN_MS, Intent, State};
-use crate::stored::{Claim, Custody, Stored};
+use crate::store_view::{Custody, Ownership, StoreView};
 use requests::{Admitted, Queued};
 
 /// The longest delay between the attempts of an effect that fails.
@@ -38,7 +38,7 @@ pub struct Machine<D: Definition> {
     directory: Directory,
     run: Run<D::Exit>,
     /// The job's records as they were last read or written.
-    stored: Option<Stored>,
+    stored: Option<StoreView>,
     link: Link,
     start: Start<D>,
     operation: Option<Operation>,
@@ -253,7 +253,7 @@ impl<D: Definition> Machine<D> {
 
     /// Whether the job has exited, and is known to have no claim on this node.
     pub fn is_released(&self) -> bool {
-        let is_unclaimed = self.stored.is_some_and(|stored| !matches!(stored.claim, Some(Claim::Own(_))));
+        let is_unclaimed = self.stored.is_some_and(|stored| !matches!(stored.ownership, Some(Ownership::Own(_))));
         self.is_closed() || self.is_idle() && (self.state.is_retired || is_unclaimed && !self.needs_claim())
     }
 
@@ -268,17 +268,17 @@ impl<D: Definition> Machine<D> {
         self.has_delivering_shim() && (!self.is_delivering() || self.has_queued_relocation())
     }
 
-    /// The [`Stored::restore`] of the last store that has learned all that this node knows of the job.
+    /// The [`StoreView::restore`] of the last store that has learned all that this node knows of the job.
     pub fn registered_in(&self) -> u64 {
-        let has_told = |stored: &Stored| match self.standing(stored) {
-            Some(Standing::Candidate) => self.is_published(stored),
-            Some(Standing::Undecided) => self.is_idle(),
+        let has_told = |stored: &StoreView| match self.role(stored) {
+            Some(Role::Candidate) => self.is_published(stored),
+            Some(Role::Undecided) => self.is_idle(),
             _ => self.start.error.is_some() && self.is_published(stored),
         };
         self.stored.filter(has_told).map_or(self.state.restore, |stored| stored.restore)
     }
 
-    /// Whether the job may have left this node. Only then does [`Stored::is_complete`] matter.
+    /// Whether the job may have left this node. Only then does [`StoreView::is_complete`] matter.
     pub fn may_have_left(&self) -> bool {
         self.state.transit.is_some() || self.may_be_elsewhere
     }
@@ -343,12 +343,12 @@ impl<D: Definition> Machine<D> {
     }
 
     /// Whether a claim that the job has must not be released.
-    fn keeps_claim(&self, stored: &Stored) -> bool {
+    fn keeps_claim(&self, stored: &StoreView) -> bool {
         self.needs_claim() || self.is_delivering() && self.has_claim(stored)
     }
 
     /// The job's records, unless they must be read again.
-    fn current(&self) -> Option<Stored> {
+    fn current(&self) -> Option<StoreView> {
         self.stored.filter(|_| !self.link.is_outdated)
     }
 
@@ -358,29 +358,31 @@ impl<D: Definition> Machine<D> {
     }
 
     /// `None` while a shim or an operation may change the job's records.
-    fn standing(&self, stored: &Stored) -> Option<Standing> {
+    fn role(&self, stored: &StoreView) -> Option<Role> {
         match self.run {
             _ if self.is_offered() => None,
-            Run::Running => Some(Standing::of_running(&self.state, stored)),
-            Run::Never | Run::Ended { .. } => Some(Standing::of_idle(&self.state, stored, self.may_be_elsewhere)),
+            Run::Running => Some(Role::of_running(&self.state, stored)),
+            Run::Never | Run::Ended { .. } => Some(Role::of_idle(&self.state, stored, self.may_be_elsewhere)),
             _ => None,
         }
     }
 
-    fn has_claim(&self, stored: &Stored) -> bool {
-        matches!(stored.claim, Some(Claim::Own(epoch)) if epoch >= self.state.version.epoch)
+    fn has_claim(&self, stored: &StoreView) -> bool {
+        matches!(stored.ownership, Some(Ownership::Own(epoch)) if epoch >= self.state.version.epoch)
     }
 
-    fn is_published(&self, stored: &Stored) -> bool {
+    fn is_published(&self, stored: &StoreView) -> bool {
         let version = self.state.version;
-        stored.entry.is_some_and(|entry| entry.is_own && entry.version == version && entry.custody == Custody::Held)
+        stored
+            .manifest
+            .is_some_and(|manifest| manifest.is_own && manifest.version == version && manifest.custody == Custody::Held)
     }
 
     /// Whether the store agrees with this node.
     fn is_recorded(&self) -> bool {
         self.current().is_some_and(|stored| {
             let is_claim_right =
-                if self.keeps_claim(&stored) { self.has_claim(&stored) } else { stored.claim.is_none() };
+                if self.keeps_claim(&stored) { self.has_claim(&stored) } else { stored.ownership.is_none() };
             is_claim_right && self.is_published(&stored) && (self.state.transit.is_none() || self.is_running())
         })
     }

@@ -3,9 +3,9 @@
 use super::requests::Goal;
 use super::{Directory, Machine, RETRY_MAX_MS, Retry, Run, Start};
 use crate::messages::{Definition, Effect, End, Event, Failure, Operation, Outcome, Refusal, Write};
-use crate::standing::Standing;
+use crate::role::Role;
 use crate::state::{Intent, State, Transit};
-use crate::stored::{Claim, Stored};
+use crate::store_view::{Ownership, StoreView};
 
 /// How long after a migration the disk and the store are left alone, because the job is catching up with its clients.
 const QUIET_MS: u64 = 250;
@@ -87,22 +87,22 @@ impl<D: Definition> Machine<D> {
         }
     }
 
-    fn take_records(&mut self, effect: Effect, stored: Stored) {
+    fn take_records(&mut self, effect: Effect, stored: StoreView) {
         if std::mem::take(&mut self.link.is_down) {
             self.start.retry = Retry::default();
         }
         self.stored = Some(stored);
-        match (effect, stored.claim) {
+        match (effect, stored.ownership) {
             (Effect::Write(write @ (Write::Fence | Write::Reclaim | Write::Release), version), _) if self.is_idle() => {
                 (self.state.version.epoch, self.state.transit) = (version.epoch, None);
                 self.needs_fence &= write != Write::Fence;
             }
-            (Effect::Claim(_), Some(Claim::Own(epoch))) => {
+            (Effect::Claim(_), Some(Ownership::Own(epoch))) => {
                 (self.state.version.epoch, self.state.restore) = (epoch, stored.restore);
                 (self.needs_fence, self.may_be_elsewhere) = (false, false);
             }
             // The claim must not be mistaken for a permission to restart without the store.
-            _ if self.standing(&stored) == Some(Standing::Superseded) && self.link.is_outdated => self.stored = None,
+            _ if self.role(&stored) == Some(Role::Superseded) && self.link.is_outdated => self.stored = None,
             _ => {}
         }
     }

@@ -3,9 +3,9 @@
 use super::requests::Goal;
 use super::{Directory, Machine, RETRY_MAX_MS, Retry, Run};
 use crate::messages::{Definition, Effect, Operation, Refusal, Signal, Write};
-use crate::standing::Standing;
+use crate::role::Role;
 use crate::state::{Intent, Version};
-use crate::stored::{Claim, Custody, Stored};
+use crate::store_view::{Custody, Ownership, StoreView};
 
 impl<D: Definition> Machine<D> {
     /// The next effect; `None` while one is in progress, or if there is nothing to do.
@@ -69,7 +69,7 @@ impl<D: Definition> Machine<D> {
     /// Draws the conclusions from the job's records.
     fn follow_store(&mut self) {
         let Some(stored) = self.current().filter(|_| !self.state.is_retired) else { return };
-        let is_listed = stored.entry.is_some_and(|entry| entry.is_own && entry.custody != Custody::Removed);
+        let is_listed = stored.manifest.is_some_and(|manifest| manifest.is_own && manifest.custody != Custody::Removed);
         if self.intent() == Intent::Remove
             && !is_listed
             && !matches!(self.directory, Directory::Present | Directory::Emptied)
@@ -79,15 +79,15 @@ impl<D: Definition> Machine<D> {
         if self.directory >= Directory::Deleted {
             return;
         }
-        match self.standing(&stored) {
-            Some(Standing::Holder) => self.learn(&stored),
-            Some(Standing::Superseded) => self.run = Run::Left,
-            Some(Standing::Retired) => {
+        match self.role(&stored) {
+            Some(Role::Holder) => self.learn(&stored),
+            Some(Role::Superseded) => self.run = Run::Left,
+            Some(Role::Retired) => {
                 (self.state.is_retired, self.state.transit) = (true, None);
                 self.hold_down(Intent::Exit);
             }
-            Some(standing @ (Standing::Candidate | Standing::Undecided)) => {
-                if standing == Standing::Candidate && self.state.transit.is_none() {
+            Some(role @ (Role::Candidate | Role::Undecided)) => {
+                if role == Role::Candidate && self.state.transit.is_none() {
                     self.learn(&stored);
                 }
                 self.reply_if(|machine, admitted| {
@@ -98,16 +98,17 @@ impl<D: Definition> Machine<D> {
             }
             None => {}
         }
-        if self.is_recorded() && self.standing(&stored) != Some(Standing::Candidate) {
+        if self.is_recorded() && self.role(&stored) != Some(Role::Candidate) {
             self.state.restore = stored.restore;
         }
     }
 
     /// Takes over the changes that reached the store but not the disk.
-    fn learn(&mut self, stored: &Stored) {
-        let entry = stored.entry.filter(|entry| entry.is_own && entry.version.epoch >= self.state.since_epoch);
-        let is_lost = entry.is_some_and(|entry| entry.custody == Custody::Lost);
-        if let Some(theirs) = entry.map(|entry| entry.version) {
+    fn learn(&mut self, stored: &StoreView) {
+        let manifest =
+            stored.manifest.filter(|manifest| manifest.is_own && manifest.version.epoch >= self.state.since_epoch);
+        let is_lost = manifest.is_some_and(|manifest| manifest.custody == Custody::Lost);
+        if let Some(theirs) = manifest.map(|manifest| manifest.version) {
             let ours = self.state.version;
             if (theirs.starts, theirs.intent) > (ours.starts, ours.intent) {
                 // A start that isn't on the disk has failed, unless the state was unreadable.
@@ -129,12 +130,12 @@ impl<D: Definition> Machine<D> {
         if !self.is_idle() {
             return;
         }
-        let claimed = if let Some(Claim::Own(epoch)) = stored.claim { epoch } else { 0 };
+        let claimed = if let Some(Ownership::Own(epoch)) = stored.ownership { epoch } else { 0 };
         let epoch = &mut self.state.version.epoch;
-        *epoch = claimed.max(*epoch).max(entry.map_or(0, |entry| entry.version.epoch));
+        *epoch = claimed.max(*epoch).max(manifest.map_or(0, |manifest| manifest.version.epoch));
         let is_in_doubt = match stored.restore == self.state.restore {
             // The claim was released, so the job was stopped or has been replaced.
-            true => stored.claim.is_none() && !is_lost && !self.state.is_due,
+            true => stored.ownership.is_none() && !is_lost && !self.state.is_due,
             // The job may have been stopped or removed on the other node.
             false => self.state.transit.is_some(),
         };
@@ -193,14 +194,14 @@ impl<D: Definition> Machine<D> {
     }
 
     fn next_store_effect(&mut self) -> Option<Effect> {
-        let has_standing = (self.is_idle() || self.is_running()) && !self.is_offered();
-        if !has_standing || self.state.is_retired || self.link.retry.at_ms > self.now_ms {
+        let has_role = (self.is_idle() || self.is_running()) && !self.is_offered();
+        if !has_role || self.state.is_retired || self.link.retry.at_ms > self.now_ms {
             return None;
         }
         let Some(stored) = self.current() else { return Some(Effect::Read) };
         let version = self.state.version;
         if self.directory == Directory::Deleted {
-            if stored.claim.is_some() {
+            if stored.ownership.is_some() {
                 return Some(Effect::Write(Write::Release, version));
             }
             // Without a tombstone, a directory on a former node could bring the job back; after a restore, also one on
@@ -208,12 +209,12 @@ impl<D: Definition> Machine<D> {
             let may_return = self.state.since_epoch > 0 || stored.restore > 0 || self.link.has_unconfirmed_write;
             return Some(Effect::Write(if may_return { Write::Bury } else { Write::Erase }, version));
         }
-        match self.standing(&stored)? {
-            Standing::Holder => self.next_as_holder(&stored),
-            Standing::Candidate if stored.claim.is_some() && self.state.transit.is_none() && !self.needs_claim() => {
+        match self.role(&stored)? {
+            Role::Holder => self.next_as_holder(&stored),
+            Role::Candidate if stored.ownership.is_some() && self.state.transit.is_none() && !self.needs_claim() => {
                 Some(Effect::Write(Write::Release, version))
             }
-            Standing::Candidate if !self.is_published(&stored) => Some(Effect::Write(Write::Publish, version)),
+            Role::Candidate if !self.is_published(&stored) => Some(Effect::Write(Write::Publish, version)),
             _ => {
                 self.link.is_outdated = true;
                 self.link.retry.postpone(self.now_ms, RETRY_MAX_MS);
@@ -222,14 +223,14 @@ impl<D: Definition> Machine<D> {
         }
     }
 
-    fn next_as_holder(&mut self, stored: &Stored) -> Option<Effect> {
+    fn next_as_holder(&mut self, stored: &StoreView) -> Option<Effect> {
         let version = self.state.version;
         let next = Version { epoch: version.epoch.saturating_add(1), ..version };
-        let is_lost = stored.entry.is_some_and(|entry| entry.custody == Custody::Lost);
+        let is_lost = stored.manifest.is_some_and(|manifest| manifest.custody == Custody::Lost);
         // A restart that the node's loss has interrupted gets its claim back, so that it outlasts a failed attempt.
         let is_starting = self.is_idle() && self.state.is_due && !(is_lost && self.start.fallback.is_none());
         let has_claim = self.has_claim(stored);
-        if stored.claim.is_some() && (!self.keeps_claim(stored) || is_starting && !has_claim) {
+        if stored.ownership.is_some() && (!self.keeps_claim(stored) || is_starting && !has_claim) {
             return Some(Effect::Write(Write::Release, version));
         }
         if self.is_idle() && self.state.transit.is_some() {

@@ -3,7 +3,7 @@
 
 use super::{Machine, Reply, Retry, Run, Start};
 use crate::messages::{Definition, Durability, Operation, Refusal, Request, Ticket};
-use crate::standing::Standing;
+use crate::role::Role;
 use crate::state::{Intent, Termination, Transit};
 
 /// How long a request may wait in the queue. A shim that is awaited delivers a job's last data for up to 20 seconds.
@@ -118,9 +118,9 @@ impl<D: Definition> Machine<D> {
             _ => {}
         }
         if request.needs_store() || self.state.transit.is_some() {
-            match self.current().and_then(|stored| self.standing(&stored)) {
-                Some(Standing::Holder) if self.state.transit.is_none() => {}
-                Some(Standing::Candidate | Standing::Undecided) => return Refuse(Refusal::Undecided),
+            match self.current().and_then(|stored| self.role(&stored)) {
+                Some(Role::Holder) if self.state.transit.is_none() => {}
+                Some(Role::Candidate | Role::Undecided) => return Refuse(Refusal::Undecided),
                 _ => return Wait,
             }
         }

@@ -1,7 +1,7 @@
 //! The paths of the daemon's `storage` that change copies. Each asks [`lifecycle::copies`], and may be interrupted.
 
 use lifecycle::copies::{
-    Lineage, Mark, Reclaim, Reclaimed, Refusal, Registration, Standing, Surveyed, User, VolumeCopy, spared_by_prune,
+    LastJob, Lineage, Mark, Reclaim, Reclaimed, Refusal, Registration, Relation, Surveyed, VolumeCopy, spared_by_prune,
 };
 use lifecycle::{Failure, Intent};
 
@@ -218,11 +218,11 @@ impl World {
             let record = stored.seen_from(*node);
             Surveyed {
                 node: *node,
-                standing: copy.standing(&record),
+                relation: copy.relation(&record),
                 complete_until_ms: copy.complete_until_ms(&record),
             }
         }));
-        if surveyed.iter().all(|copy| copy.standing != Standing::Current) {
+        if surveyed.iter().all(|copy| copy.relation != Relation::Current) {
             return;
         }
         let has_standby = |job: JobId| self.store.jobs[job].owner().and(self.store.jobs[job].manifest);
@@ -230,11 +230,11 @@ impl World {
         let is_sparing = has_standby && self.defect != Some(Defect::OnlyLinksProtectStandby);
         let spared = if is_sparing { spared_by_prune(&surveyed, None) } else { Vec::new() };
         trace!(self, "pruning {surveyed:?}, with diverged ones: {with_diverged}");
-        for ((node, copy), Surveyed { standing, .. }) in copies.into_iter().zip(surveyed) {
+        for ((node, copy), Surveyed { relation, .. }) in copies.into_iter().zip(surveyed) {
             let is_busy = self.volume().links[node].is_some() || self.volume().locks[node].is_some();
             match copy.prune(&stored.seen_from(node), with_diverged) {
                 Ok(()) if is_busy || spared.contains(&node) => {}
-                Ok(()) if standing == Standing::Diverged => self.volume().copies[node] = None,
+                Ok(()) if relation == Relation::Diverged => self.volume().copies[node] = None,
                 Ok(()) => self.replace_copy(node, None),
                 Err(_) => {}
             }
@@ -340,9 +340,11 @@ impl World {
         };
         let claim = stored.job.and_then(|job| self.store.jobs[job].claim.zip(self.store.jobs[job].manifest));
         let user = match claim {
-            _ if stored.job == Some(job) => User::Same,
-            Some((claim, it)) if it.started_ms >= self.store.restore || !self.store.awaits(claim.node) => User::Claimed,
-            _ => User::Idle,
+            _ if stored.job == Some(job) => LastJob::Same,
+            Some((claim, it)) if it.started_ms >= self.store.restore || !self.store.awaits(claim.node) => {
+                LastJob::Claimed
+            }
+            _ => LastJob::Idle,
         };
         let is_after_restore = self.store.restore != step.state.restore;
         Some(Reclaim { is_running: step.exit.is_none(), is_after_restore }.judge(

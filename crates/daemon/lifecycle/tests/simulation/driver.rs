@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use lifecycle::{Cause, Effect, Event, Failure, Machine, Outcome, Request, State, Stored, Ticket};
+use lifecycle::{Cause, Effect, Event, Failure, Machine, Outcome, Request, State, StoreView, Ticket};
 
 use super::commands::Command;
 use super::job::{Definition, Error, Exit, Phase};
@@ -20,7 +20,7 @@ pub struct Driver {
     /// The state and the definition that this driver has written.
     pub saved: Option<(State, Definition)>,
     pub records: Records,
-    pub stored: Stored,
+    pub stored: StoreView,
     pub waiting: Vec<(Ticket, Command)>,
     stage: Option<Stage>,
     events: VecDeque<Event<Definition>>,

@@ -1,7 +1,7 @@
 //! Carries out effects as the daemon's `jobs::driver` does.
 
 use lifecycle::copies::Reclaimed;
-use lifecycle::{Cause, Effect, Event, Failure, Intent, Outcome, Signal, Stored, Version, Write};
+use lifecycle::{Cause, Effect, Event, Failure, Intent, Outcome, Signal, StoreView, Version, Write};
 
 use super::driver::Snapshot;
 use super::job::{Definition, Directory, Error, JobId, Phase, Policy, Shim};
@@ -101,17 +101,17 @@ impl World {
         Ok(())
     }
 
-    fn read(&mut self, place: Place, Snapshot { state, .. }: Snapshot) -> Result<Stored> {
+    fn read(&mut self, place: Place, Snapshot { state, .. }: Snapshot) -> Result<StoreView> {
         self.reach_store(place.1)?;
         let (records, restore) = (self.store.jobs[place.0], self.store.restore);
         let is_complete =
             self.driver(place).machine.may_have_left() && restore != state.restore && self.store.is_complete();
         let driver = self.driver(place);
-        (driver.records, driver.stored) = (records, Stored { restore, is_complete, ..records.seen_from(place.1) });
+        (driver.records, driver.stored) = (records, StoreView { restore, is_complete, ..records.seen_from(place.1) });
         Ok(driver.stored)
     }
 
-    fn write(&mut self, place: Place, step: Snapshot, write: Write, version: Version) -> Result<Stored> {
+    fn write(&mut self, place: Place, step: Snapshot, write: Write, version: Version) -> Result<StoreView> {
         let (node, mut records) = (place.1, self.driver(place).records);
         self.reach_store(node)?;
         if let Some(former) = step.definition.replaces.filter(|_| !step.is_new && version.intent != Intent::Remove) {
@@ -172,7 +172,7 @@ impl World {
         Ok(Some(step.definition.name))
     }
 
-    fn claim(&mut self, place @ (job, node): Place, step: Snapshot, version: Version) -> Result<Stored> {
+    fn claim(&mut self, place @ (job, node): Place, step: Snapshot, version: Version) -> Result<StoreView> {
         let (definition, mut records) = (step.definition, self.driver(place).records);
         self.reach_store(node)?;
         if records.is_claimed_by(node) && records.name.is_none() {
@@ -226,11 +226,11 @@ impl World {
         after: Records,
         guard: Option<(JobId, Records)>,
         volume: Option<usize>,
-    ) -> Result<Stored> {
-        let (before, Stored { restore, is_complete, .. }) = (self.driver(place).records, self.driver(place).stored);
+    ) -> Result<StoreView> {
+        let (before, StoreView { restore, is_complete, .. }) = (self.driver(place).records, self.driver(place).stored);
         self.transact(node, Transaction { job, restore, before, after, guard, volume })?;
         self.driver(place).records = after;
-        Ok(Stored { restore, is_complete, ..after.seen_from(node) })
+        Ok(StoreView { restore, is_complete, ..after.seen_from(node) })
     }
 }
 

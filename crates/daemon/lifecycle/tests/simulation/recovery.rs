@@ -1,6 +1,6 @@
 //! The daemon's `jobs::{sweep, failover, handover, silent_owner}`: they correct the records that no driver looks after.
 
-use lifecycle::{Claim, Custody, Event, Failure, Intent, Machine, Orphan};
+use lifecycle::{Custody, Event, Failure, Intent, Machine, Orphan, Ownership};
 
 use super::commands::Verb;
 use super::job::{Definition, Error, JobId, NodeId, Policy};
@@ -54,8 +54,8 @@ impl World {
     /// Whether a machine has nothing to learn from the store.
     pub fn agrees(&self, (job, node): Place, machine: &Machine<Definition>) -> bool {
         let (stored, version) = (self.store.jobs[job].seen_from(node), machine.state().version);
-        stored.entry.is_some_and(|entry| entry.is_own && entry.custody == Custody::Held && entry.version == version)
-            && stored.claim == (!machine.is_released()).then_some(Claim::Own(version.epoch))
+        stored.manifest.is_some_and(|entry| entry.is_own && entry.custody == Custody::Held && entry.version == version)
+            && stored.ownership == (!machine.is_released()).then_some(Ownership::Own(version.epoch))
             && machine.state().restore == self.store.restore
             && machine.restart_at_ms().is_none()
     }

@@ -1,6 +1,6 @@
 //! The cluster store, with the records of the daemon's `store::{manifests, census}`.
 
-use lifecycle::{Claim, Custody, Entry, Stored, Version};
+use lifecycle::{Custody, ManifestView, Ownership, StoreView, Version};
 
 use super::job::{Definition, JobId, NodeId};
 use super::volume::VolumeRecord;
@@ -89,13 +89,14 @@ impl Store {
 }
 
 impl Records {
-    pub fn seen_from(&self, node: NodeId) -> Stored {
-        let claim = self.claim.map(|it| if it.node == node { Claim::Own(it.epoch) } else { Claim::Foreign(it.epoch) });
+    pub fn seen_from(&self, node: NodeId) -> StoreView {
+        let claim =
+            self.claim.map(|it| if it.node == node { Ownership::Own(it.epoch) } else { Ownership::Foreign(it.epoch) });
         let entry = self.holder().zip(self.manifest).map(|((owner, custody), Manifest { mut version, .. })| {
             version.epoch = owner.epoch;
-            Entry { is_own: owner.node == node, version, custody }
+            ManifestView { is_own: owner.node == node, version, custody }
         });
-        Stored { entry, claim, restore: 0, is_complete: true }
+        StoreView { manifest: entry, ownership: claim, restore: 0, is_complete: true }
     }
 
     /// `None` if there is no such job.

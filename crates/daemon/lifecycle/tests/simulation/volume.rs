@@ -1,6 +1,6 @@
 //! The volume that all jobs of a history mount: its copies with their content, and the promises about them.
 
-use lifecycle::copies::{Lineage, Mark, Origin, Record, Standing, VolumeCopy};
+use lifecycle::copies::{Lineage, Mark, Origin, Record, Relation, VolumeCopy};
 
 use super::job::{JobId, NodeId, Phase, Shim};
 use super::promises::Violation;
@@ -90,7 +90,7 @@ impl World {
         let record = self.store.volume.as_ref()?;
         let usable = |node| {
             let (copy, record) = (self.examine(node, None)?, record.seen_from(node));
-            Some((copy.complete_until_ms(&record).filter(|_| copy.standing(&record) == Standing::Stale)?, node))
+            Some((copy.complete_until_ms(&record).filter(|_| copy.relation(&record) == Relation::Stale)?, node))
         };
         (0..NODES).filter(|node| *node != owner).filter_map(usable).max().map(|(_, node)| node)
     }

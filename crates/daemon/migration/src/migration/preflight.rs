@@ -26,7 +26,7 @@ use daemon_node::task::boxed;
 use daemon_storage::attach;
 use daemon_storage::job_root::JobRoot;
 use daemon_storage::plan::Subject;
-use daemon_storage::send::Departure;
+use daemon_storage::send::FileTransfer;
 use volumes::Time;
 
 use super::context::MigrationContext;
@@ -46,7 +46,7 @@ pub(crate) struct Checked {
     /// The job's storage with the options of the migration.
     pub storage: JobStorage,
     /// The file transfer and its plan, unless an obstacle has ended the checks before.
-    pub departure: Option<Departure>,
+    pub departure: Option<FileTransfer>,
     /// How long the cluster store takes to respond to the target.
     pub store_latency: Option<Duration>,
     /// See [`check_copy`].
@@ -215,7 +215,7 @@ pub(crate) async fn check(
             ignores_identity,
         };
         let departure =
-            match Departure::connect(&node.storage, target, arriving, subject, checked.storage.clone()).await? {
+            match FileTransfer::connect(&node.storage, target, arriving, subject, checked.storage.clone()).await? {
                 Ok(departure) => departure,
                 Err(obstacle) => return Ok(Err(obstacle)),
             };
@@ -283,7 +283,7 @@ pub(crate) async fn check_copy(
 /// If the shim doesn't respond.
 pub(crate) async fn resurvey(
     job: &LocalJob,
-    departure: &Departure,
+    departure: &FileTransfer,
     storage: &JobStorage,
 ) -> Result<Vec<Obstacle>, ApiError> {
     let deadline = tokio::time::Instant::now() + HALF_READ_TIMEOUT;

@@ -25,7 +25,7 @@ use daemon_node::task::{self, boxed};
 use daemon_storage::containers::distribution;
 use daemon_storage::leaving::Leaving;
 use daemon_storage::plan::Planner;
-use daemon_storage::send::Departure;
+use daemon_storage::send::FileTransfer;
 use daemon_storage::{attach, snapshot};
 use lifecycle::{Operation, Request};
 use tokio::sync::mpsc;
@@ -347,7 +347,7 @@ impl Migration<'_> {
     /// Copies the containers' images and the files while the job runs.
     async fn copy_files(
         &self,
-        departure: &mut Departure,
+        departure: &mut FileTransfer,
         storage: &api::JobStorage,
     ) -> Result<Vec<Obstacle>, ApiError> {
         for image in storage.images() {
@@ -386,7 +386,7 @@ impl Migration<'_> {
     /// they try again with the same copies.
     async fn with_files(
         &self,
-        departure: &Departure,
+        departure: &FileTransfer,
         offer: MoveOffer,
         sockets: SocketPlacement,
         mut is_outdated: bool,

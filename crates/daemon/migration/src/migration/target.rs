@@ -8,7 +8,7 @@ use balance::placement::Violation;
 use cluster_addr::JobRecord;
 use daemon_cluster::network::{gateway, paths};
 use daemon_cluster::placement::admission;
-use daemon_cluster::placement::ledger::Claim;
+use daemon_cluster::placement::ledger::AdmittedJob;
 use daemon_jobs::driver::{Driver, shim};
 use daemon_jobs::{rollback, tombstones};
 use daemon_node::node::Node;
@@ -137,7 +137,10 @@ fn applicant(offer: &MoveOffer) -> Applicant {
 }
 
 /// Starts the shim that receives the job. A job that returns to its home node needs no claim, because it has never left.
-async fn prepare(node: &Arc<MigrationContext>, offer: &MoveOffer) -> Result<(Arc<LocalJob>, Option<Claim>), Reason> {
+async fn prepare(
+    node: &Arc<MigrationContext>,
+    offer: &MoveOffer,
+) -> Result<(Arc<LocalJob>, Option<AdmittedJob>), Reason> {
     if !ids::is_job(&offer.spec.id) || offer.record.id.as_str() != offer.spec.id {
         return Err(Reason::Failed(ApiError::new(
             ErrorKind::Invalid,

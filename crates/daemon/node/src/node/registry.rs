@@ -290,12 +290,12 @@ impl LocalJob {
 }
 
 /// A job's driver, and its latest run unless it is new.
-type Entry = (JobHandle, Option<Arc<LocalJob>>);
+type HandleAndRun = (JobHandle, Option<Arc<LocalJob>>);
 
 /// The jobs of this node by ID.
 #[derive(Debug)]
 pub struct Registry {
-    jobs: Mutex<HashMap<String, Entry>>,
+    jobs: Mutex<HashMap<String, HandleAndRun>>,
     /// IDs of jobs that run on this node but whose files are missing or unreadable.
     strays: Mutex<HashSet<String>>,
     arrivals: AtomicUsize,
@@ -320,7 +320,7 @@ impl Default for Registry {
 }
 
 impl Registry {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Entry>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, HandleAndRun>> {
         self.jobs.lock()
     }
 

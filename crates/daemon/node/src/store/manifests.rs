@@ -17,7 +17,7 @@ use cluster_addr::cluster::JobChange;
 use cluster_addr::records::{JOBS, LOST, LostJob, decode, encode, job_key, lost_key, restart_key};
 use cluster_addr::store::{ClusterStore, Expect, Outcome, Transaction};
 use cluster_addr::{ClusterError, JobId, JobRecord, StoreError};
-use lifecycle::{Claim, Custody, Entry, Intent, Stored, Version};
+use lifecycle::{Custody, Intent, ManifestView, Ownership, StoreView, Version};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -200,18 +200,18 @@ impl Records {
     }
 
     /// The records as the state machine of node `node` sees them, in a store that was never restored.
-    pub fn seen_from(&self, node: &str) -> Stored {
+    pub fn seen_from(&self, node: &str) -> StoreView {
         let claim = self.claim().map(|claim| match claim.owner.epoch {
-            epoch if claim.owner.node == node => Claim::Own(epoch),
-            epoch if claim.is_in_file() => Claim::InFile(epoch),
-            epoch => Claim::Foreign(epoch),
+            epoch if claim.owner.node == node => Ownership::Own(epoch),
+            epoch if claim.is_in_file() => Ownership::InFile(epoch),
+            epoch => Ownership::Foreign(epoch),
         });
         let entry = self.holder().map(|(job, custody)| {
             let mut version = self.manifest().map(|manifest| manifest.version).unwrap_or_default();
             version.epoch = job.owner.epoch;
-            Entry { is_own: job.owner.node == node, version, custody }
+            ManifestView { is_own: job.owner.node == node, version, custody }
         });
-        Stored { entry, claim, restore: 0, is_complete: true }
+        StoreView { manifest: entry, ownership: claim, restore: 0, is_complete: true }
     }
 
     /// The conditions that the records are as they were read.

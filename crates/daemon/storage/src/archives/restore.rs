@@ -70,7 +70,7 @@ impl Restore<'_> {
             if stored.record.job.as_ref() != Some(&self.job) {
                 session.wait(records::refuse_if_used(&node.store, &stored.record))?;
             }
-            let fetched = session.wait(fetch::fetch(node, stored, fetch::Reach::AnyNode))?;
+            let fetched = session.wait(fetch::fetch(node, stored, fetch::FetchScope::AnyNode))?;
             if let Ok(current) = fetched.current {
                 let found = snapshot::of_mount(&node.volumes, &self.mount.with(Source::Volume(current.clone())));
                 if found.is_ok_and(|found| Some(&found) == self.snapshot.mounts.get(self.index)) {

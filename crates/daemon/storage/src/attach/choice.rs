@@ -6,7 +6,7 @@ use api::{ApiError, Bind, ErrorKind, JobDefinition, JobStorage, Mount, Recovery,
 use cluster_addr::{JobId, StoredVolume, VolumeKind, VolumeRecord};
 use daemon_node::store::census::Census;
 
-use super::fetch::{self, Fetched, Reach};
+use super::fetch::{self, FetchScope, Fetched};
 use super::managed::Size;
 use super::{directory, fallback};
 use crate::binds::provide::{self, Need};
@@ -72,8 +72,11 @@ impl Start<'_> {
         };
         self.refuse_if_taken(&stored).await?;
         // If the lost node sent only some volumes, they would be of different times. It refreshes all at once instead.
-        let reach =
-            if self.is_replacement && !definition.failover.is_manual() { Reach::ThisNode } else { Reach::AnyNode };
+        let reach = if self.is_replacement && !definition.failover.is_manual() {
+            FetchScope::ThisNode
+        } else {
+            FetchScope::AnyNode
+        };
         let Fetched { stored, current } = fetch::fetch(node, stored, reach).await?;
         self.refuse_if_taken(&stored).await?;
         let volume = stored.record.clone();

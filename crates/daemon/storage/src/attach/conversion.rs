@@ -110,7 +110,7 @@ impl Conversion {
             let stored = records::find(&node.store, &former.id).await?;
             let stored = stored.ok_or_else(|| invalid(format!("volume {} was removed", former.name())))?;
             records::refuse_if_used(&node.store, &stored.record).await?;
-            fetch::fetch(node, stored, fetch::Reach::AnyNode)
+            fetch::fetch(node, stored, fetch::FetchScope::AnyNode)
                 .await?
                 .current
                 .map_err(|it| ApiError::new(ErrorKind::Conflict, it.situation))?;

@@ -24,7 +24,7 @@ use crate::leaving::Leaving;
 use crate::own_copy::{self, Scan};
 use crate::plan::{Planner, Subject};
 use crate::records::{self, list, put, user_of};
-use crate::send::Departure;
+use crate::send::FileTransfer;
 use crate::standby::receiver;
 use crate::{blocking, connection, copies, inventory, registration};
 
@@ -41,7 +41,7 @@ pub(crate) struct Fetched {
 
 /// Where [`fetch`] looks for the current copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum FetchScope {
     AnyNode,
     /// Only this node's disks and shared storage.
     ThisNode,
@@ -51,7 +51,11 @@ pub(crate) enum Reach {
 ///
 /// # Errors
 /// If it is available but can't be copied, or the store doesn't respond.
-pub(crate) async fn fetch(node: &Arc<StorageContext>, stored: StoredVolume, reach: Reach) -> Result<Fetched, ApiError> {
+pub(crate) async fn fetch(
+    node: &Arc<StorageContext>,
+    stored: StoredVolume,
+    reach: FetchScope,
+) -> Result<Fetched, ApiError> {
     let turn = FETCHING.take(&stored.record.id).await;
     let stored = match turn.has_waited {
         true => records::find(&node.store, &stored.record.id).await?.ok_or_else(|| {
@@ -68,7 +72,7 @@ pub(crate) async fn fetch(node: &Arc<StorageContext>, stored: StoredVolume, reac
     if holder != node.name {
         let nodes = node.store.cluster()?.nodes().await.map_err(|error| node.store.report_error(error))?;
         let sent = match nodes.iter().find(|member| member.name == holder) {
-            Some(_) if reach == Reach::ThisNode => {
+            Some(_) if reach == FetchScope::ThisNode => {
                 Err(ApiError::new(ErrorKind::Unavailable, "the job was lost with that node"))
             }
             Some(member) => request(node, member.peer, &stored.record).await,
@@ -137,7 +141,7 @@ pub(crate) async fn fetch(node: &Arc<StorageContext>, stored: StoredVolume, reac
 pub async fn take_over(node: &Arc<StorageContext>, id: &str) -> Result<(), ApiError> {
     node.members.refuse_if_drained().await?;
     let Some(stored) = records::find(&node.store, id).await? else { return Ok(()) };
-    match fetch(node, stored, Reach::AnyNode).await?.current {
+    match fetch(node, stored, FetchScope::AnyNode).await?.current {
         Ok(volume) => adopt(node, &volume).await,
         Err(absence) => Err(ApiError::new(ErrorKind::Conflict, absence.situation)),
     }
@@ -151,7 +155,7 @@ pub async fn take_over(node: &Arc<StorageContext>, id: &str) -> Result<(), ApiEr
 pub async fn recover(node: &Arc<StorageContext>, id: &str, allow_stale_ms: u64) -> Result<(), ApiError> {
     let Some(stored) = records::find(&node.store, id).await? else { return Ok(()) };
     records::refuse_if_used(&node.store, &stored.record).await?;
-    let Fetched { stored, current } = fetch(node, stored, Reach::AnyNode).await?;
+    let Fetched { stored, current } = fetch(node, stored, FetchScope::AnyNode).await?;
     let absence = match current {
         Ok(volume) => return adopt(node, &volume).await,
         Err(absence) => absence,
@@ -236,7 +240,7 @@ pub async fn send(node: &Arc<StorageContext>, id: &str, target: &NodeAddress) ->
         root: None,
         ignores_identity: false,
     };
-    let departure = match Departure::connect(node, target, Arriving::default(), subject, storage).await? {
+    let departure = match FileTransfer::connect(node, target, Arriving::default(), subject, storage).await? {
         Ok(departure) => departure,
         Err(obstacle) => return Ok(vec![obstacle]),
     };

@@ -117,7 +117,7 @@ pub async fn for_restore(
         if stored.record.job.as_ref() != Some(job) {
             refuse_if_used(&node.store, &stored.record).await?;
         }
-        let Fetched { stored, current } = fetch::fetch(node, stored, fetch::Reach::AnyNode).await?;
+        let Fetched { stored, current } = fetch::fetch(node, stored, fetch::FetchScope::AnyNode).await?;
         *volume = match current {
             Ok(record) => record,
             Err(absence) => match absence.use_stale(node, &stored.record, allow_stale_ms).await? {

@@ -11,7 +11,7 @@ use host::text::ShellWord;
 use volumes::transfer::Conflict;
 use volumes::{FileKind, Item, Location, Selection, Status};
 
-use super::files::Entry;
+use super::files::UnsharedPath;
 use super::{Planner, Result, Stage};
 use crate::paths;
 
@@ -21,7 +21,7 @@ const SAMPLED_FILES: usize = 256;
 impl Planner {
     /// A directory must exist at the target. If the job reads or watches it, it must have the same entries, unless it
     /// is the system's.
-    pub(super) fn settle_directory(&mut self, Entry { path, usage, theirs, .. }: &Entry) -> Result<()> {
+    pub(super) fn settle_directory(&mut self, UnsharedPath { path, usage, theirs, .. }: &UnsharedPath) -> Result<()> {
         match (usage, theirs.status.map(|status| status.kind)) {
             (Usage::HalfReadDirectory, _) => self.reasons.push(Reason::HalfReadDirectory(path.clone())),
             (Usage::HardLink, _) => self.reasons.push(Reason::NameNotFound(path.clone())),
@@ -68,10 +68,16 @@ impl Planner {
     }
 
     /// Refuses written files that would not be copied, and copies that would leave part of the job's data behind.
-    pub(super) fn refuse_data_directories(&mut self, copied: &[Entry], staying: &[Entry], stage: Stage) -> Result<()> {
-        let is_data =
-            |entry: &&Entry| entry.usage == Usage::Write || entry.usage == Usage::Append && !paths::is_log(&entry.path);
-        let mut by_program: BTreeMap<&Path, Vec<(&Entry, bool)>> = BTreeMap::new();
+    pub(super) fn refuse_data_directories(
+        &mut self,
+        copied: &[UnsharedPath],
+        staying: &[UnsharedPath],
+        stage: Stage,
+    ) -> Result<()> {
+        let is_data = |entry: &&UnsharedPath| {
+            entry.usage == Usage::Write || entry.usage == Usage::Append && !paths::is_log(&entry.path)
+        };
+        let mut by_program: BTreeMap<&Path, Vec<(&UnsharedPath, bool)>> = BTreeMap::new();
         for (entry, stays) in
             staying.iter().map(|entry| (entry, true)).chain(copied.iter().filter(is_data).map(|entry| (entry, false)))
         {

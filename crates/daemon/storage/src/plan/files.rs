@@ -13,7 +13,7 @@ use super::{Planner, Result, Stage};
 use crate::paths;
 
 /// A path that the job uses and that isn't on shared storage, with its status on both nodes.
-pub(super) struct Entry {
+pub(super) struct UnsharedPath {
     pub path: PathBuf,
     pub usage: Usage,
     pub ours: Status,
@@ -48,7 +48,7 @@ impl Planner {
             }
         }
         self.refuse_data_directories(&copied, &staying, stage)?;
-        let mut by_directory: BTreeMap<PathBuf, Vec<Entry>> = BTreeMap::new();
+        let mut by_directory: BTreeMap<PathBuf, Vec<UnsharedPath>> = BTreeMap::new();
         for entry in copied {
             by_directory.entry(entry.path.parent().unwrap_or(&entry.path).to_owned()).or_default().push(entry);
         }
@@ -59,7 +59,7 @@ impl Planner {
     }
 
     /// The subset of `files` that needs a decision.
-    fn unshared(&mut self, files: Vec<HeldFile>) -> Result<Vec<Entry>> {
+    fn unshared(&mut self, files: Vec<HeldFile>) -> Result<Vec<UnsharedPath>> {
         let mut usages: BTreeMap<PathBuf, Usage> = BTreeMap::new();
         let mut half_read = Vec::new();
         for file in files {
@@ -123,13 +123,13 @@ impl Planner {
                 false if usage == Usage::HalfReadDirectory => Usage::Directory,
                 false => usage,
             };
-            entries.push(Entry { path, usage, ours, theirs, is_temporary });
+            entries.push(UnsharedPath { path, usage, ours, theirs, is_temporary });
         }
         Ok(entries)
     }
 
-    fn decide_file(&mut self, entry: &Entry, stage: Stage) -> Result<Decision> {
-        let Entry { path, usage, theirs, is_temporary, .. } = entry;
+    fn decide_file(&mut self, entry: &UnsharedPath, stage: Stage) -> Result<Decision> {
+        let UnsharedPath { path, usage, theirs, is_temporary, .. } = entry;
         let may_copy = *is_temporary || self.storage.ship;
         let is_regular = theirs.status.is_some_and(|status| status.kind == FileKind::Regular);
         self.verified.remove(path);
@@ -171,7 +171,7 @@ impl Planner {
     }
 
     /// Whether the target's file has the same content. If so, the last round checks that it still has.
-    fn verify(&mut self, entry: &Entry, stage: Stage) -> Result<bool> {
+    fn verify(&mut self, entry: &UnsharedPath, stage: Stage) -> Result<bool> {
         let is_settled = stage == Stage::Paused || entry.ours.is_settled(Time::now());
         let is_equal = self.is_equal(entry)?;
         if is_equal {
@@ -180,14 +180,14 @@ impl Planner {
         Ok(is_equal)
     }
 
-    fn is_equal(&mut self, Entry { path, ours, theirs, .. }: &Entry) -> Result<bool> {
+    fn is_equal(&mut self, UnsharedPath { path, ours, theirs, .. }: &UnsharedPath) -> Result<bool> {
         let is_alike = theirs.status.is_some_and(|theirs| (theirs.kind, theirs.size) == (ours.kind, ours.size));
         Ok(is_alike && self.transfer.is_equal(path)?)
     }
 
     /// Whether the target has a copy that this job has left there, or a temporary file that any job has left, and it is
     /// unchanged.
-    fn is_own_copy(&self, Entry { path, theirs, is_temporary, .. }: &Entry) -> bool {
+    fn is_own_copy(&self, UnsharedPath { path, theirs, is_temporary, .. }: &UnsharedPath) -> bool {
         own_mark(path, theirs).zip(theirs.status).is_some_and(|(mark, status)| {
             let is_left = mark.owner == self.job.id || *is_temporary && mark.state == CopyState::Stale;
             status.kind == FileKind::Regular && is_left && !mark.is_modified(&status)
@@ -197,7 +197,7 @@ impl Planner {
     /// Plans to copy files of one directory. If another program has one of their paths, the job gets a private
     /// directory for its temporary files: JVMs in different jobs have the same PID, for instance, and name a file after
     /// it.
-    fn copy_files(&mut self, directory: &Path, entries: &[Entry], stage: Stage) -> Result<()> {
+    fn copy_files(&mut self, directory: &Path, entries: &[UnsharedPath], stage: Stage) -> Result<()> {
         let mut taken = None;
         for entry in entries.iter().filter(|_| !self.private.contains_key(directory)).collect::<Vec<_>>() {
             if !self.may_replace(entry)? {
@@ -205,7 +205,7 @@ impl Planner {
                 break;
             }
         }
-        if let Some(Entry { path, is_temporary, .. }) = taken {
+        if let Some(UnsharedPath { path, is_temporary, .. }) = taken {
             let is_copied = |held: &PathBuf| entries.iter().any(|entry| entry.path == *held && entry.is_temporary);
             let has_only_these = self
                 .held
@@ -240,8 +240,8 @@ impl Planner {
     }
 
     /// Whether nothing is lost, and no program is disturbed, if the target's file is replaced.
-    pub(super) fn may_replace(&mut self, entry: &Entry) -> Result<bool> {
-        let Entry { path, theirs, .. } = entry;
+    pub(super) fn may_replace(&mut self, entry: &UnsharedPath) -> Result<bool> {
+        let UnsharedPath { path, theirs, .. } = entry;
         let is_in_volume = theirs.mark.is_some() && own_mark(path, theirs).is_none();
         let Some(status) = theirs.status else { return Ok(!theirs.is_diverted && !is_in_volume) };
         if self.is_own_copy(entry) {
@@ -252,7 +252,7 @@ impl Planner {
     }
 
     /// The restore binds the socket; its directory must exist, and no other program may have the name.
-    fn settle_socket(&mut self, Entry { path, ours, theirs, .. }: &Entry) -> Result<()> {
+    fn settle_socket(&mut self, UnsharedPath { path, ours, theirs, .. }: &UnsharedPath) -> Result<()> {
         self.sockets.push((path.clone(), *ours));
         if theirs.is_bound || theirs.status.is_some_and(|status| status.kind != FileKind::Socket) {
             self.reasons.push(Reason::PathTaken { path: path.clone(), is_temporary: paths::is_temporary(path) });
@@ -269,7 +269,7 @@ impl Planner {
     }
 
     /// A FIFO, or a special file that the job holds by its path only.
-    fn settle_special(&mut self, Entry { path, usage, ours, theirs, .. }: &Entry) -> Result<()> {
+    fn settle_special(&mut self, UnsharedPath { path, usage, ours, theirs, .. }: &UnsharedPath) -> Result<()> {
         let Some(status) = theirs.status else { return self.ensure(path, theirs) };
         if status.kind != ours.kind || *usage == Usage::Fifo && self.transfer.find_user([&status])?.is_some() {
             self.reasons.push(Reason::PathTaken { path: path.clone(), is_temporary: paths::is_temporary(path) });

@@ -35,7 +35,7 @@ use crate::copies;
 use crate::job_root::JobRoot;
 use crate::lock_tables::LockTables;
 use crate::source_check::MountedVolumes;
-use crate::standby_link::{Claim, StandbyLink};
+use crate::standby_link::{RefreshHold, StandbyLink};
 
 /// Maximum number of rounds while the job runs.
 const ROUNDS_MAX: u32 = 16;
@@ -259,7 +259,7 @@ impl Planner {
         if took > ROUND_MAX && !is_converged {
             self.reasons.push(Reason::FilesTooSlow { round_s: took.as_secs() });
         }
-        self.claim_standby(Claim::Briefly);
+        self.hold_refreshes(RefreshHold::Briefly);
         let checked = self.check_sources();
         self.conclude(checked)
     }
@@ -278,7 +278,7 @@ impl Planner {
     pub(crate) fn catch_up(&mut self) -> Result<(Duration, u64)> {
         let (first, mut before) = (Instant::now(), Duration::MAX);
         loop {
-            self.claim_standby(Claim::Briefly);
+            self.hold_refreshes(RefreshHold::Briefly);
             let begun = Instant::now();
             let (round, took) = (self.round()?, begun.elapsed());
             tracing::debug!(job = self.job.id, ?round, ?took, "a round of files is at the target");
@@ -290,8 +290,8 @@ impl Planner {
     }
 
     /// Keeps refreshes of the standby copy on the target from delaying the pause.
-    fn claim_standby(&self, claim: Claim) {
-        self.standby.iter().for_each(|standby| standby.claim(claim));
+    fn hold_refreshes(&self, hold: RefreshHold) {
+        self.standby.iter().for_each(|standby| standby.hold_refreshes(hold));
     }
 
     fn check_sources(&self) -> Result<()> {
@@ -322,7 +322,7 @@ impl Planner {
 
     /// As [`Planner::finish`], at the start of a pause. The job may have run since an earlier one that was aborted.
     pub(crate) fn last_round(&mut self) -> Vec<Obstacle> {
-        self.claim_standby(Claim::UntilReleased);
+        self.hold_refreshes(RefreshHold::UntilReleased);
         let resumed = self.each_transfer(|transfer| {
             transfer.resume();
             Ok(Round::default())
@@ -365,7 +365,7 @@ impl Planner {
             obstacles.iter_mut().for_each(|obstacle| obstacle.transient = true);
             return obstacles;
         }
-        self.claim_standby(Claim::UntilReleased);
+        self.hold_refreshes(RefreshHold::UntilReleased);
         let begun = Instant::now();
         let finished = self.flush_shared().and_then(|()| self.each_transfer(Transfer::last_round)).map(|round| {
             tracing::info!(job = self.job.id, ?round, took = ?begun.elapsed(), "the target has all files");

@@ -12,7 +12,7 @@ use api::{HeldFile, Usage};
 use host::text::ShellWord;
 use volumes::{FileKind, Location, Side, Status, StorageError};
 
-use super::files::Entry;
+use super::files::UnsharedPath;
 use super::{Planner, Result};
 use crate::paths;
 
@@ -92,7 +92,7 @@ impl Planner {
         });
         let lookups = self.transfer.look_up(&Vec::from_iter(tree.iter().map(|(path, _)| path.as_path())))?;
         for ((path, ours), theirs) in tree.into_iter().zip(lookups) {
-            let entry = Entry { path, usage: Usage::Read, ours, theirs, is_temporary: true };
+            let entry = UnsharedPath { path, usage: Usage::Read, ours, theirs, is_temporary: true };
             is_complete &= (is_used || ours.kind == FileKind::Directory)
                 && match self.plan_run_entry(&entry) {
                     Err(StorageError::File { side: Side::Local, .. }) => false,
@@ -104,7 +104,7 @@ impl Planner {
     }
 
     /// Returns whether the target gets the entry.
-    fn plan_run_entry(&mut self, entry @ Entry { path, ours, theirs, .. }: &Entry) -> Result<bool> {
+    fn plan_run_entry(&mut self, entry @ UnsharedPath { path, ours, theirs, .. }: &UnsharedPath) -> Result<bool> {
         match (ours.kind, path.parent().zip(path.file_name())) {
             (FileKind::Directory | FileKind::Fifo | FileKind::Symlink, _) => {
                 Ok(theirs.status.is_some() || self.transfer.plan_path(path, theirs)?.is_none())

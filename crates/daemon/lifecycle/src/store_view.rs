@@ -4,28 +4,30 @@ use crate::state::Version;
 
 /// The store's knowledge of one job.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoreView {
     /// The job's manifest, which lasts until the job is removed. It lags behind the claim after a migration.
-    pub entry: Option<Entry>,
+    pub manifest: Option<ManifestView>,
     /// The job's claim to its name, addresses and volumes, which it has while it runs or waits to be restarted.
-    pub claim: Option<Claim>,
+    pub ownership: Option<Ownership>,
     /// Identifies the store's latest restore from a backup; 0 if there was none.
     pub restore: u64,
     /// Whether every node has registered its jobs since that restore.
     pub is_complete: bool,
 }
 
-impl Stored {
+impl StoreView {
     /// Whether another node holds the job under this epoch too, as is possible if the store was restored while one of the
     /// two was forgotten. Nodes watch only the claims, so the node that replaces its manifest must tell it.
     pub fn has_twin(&self, epoch: u64) -> bool {
-        self.entry.is_some_and(|entry| !entry.is_own && entry.custody == Custody::Held && entry.version.epoch == epoch)
+        self.manifest.is_some_and(|manifest| {
+            !manifest.is_own && manifest.custody == Custody::Held && manifest.version.epoch == epoch
+        })
     }
 }
 
 /// The part of a manifest that decisions depend on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Entry {
+pub struct ManifestView {
     /// Whether it names this node.
     pub is_own: bool,
     /// The version that the node has published.
@@ -49,7 +51,7 @@ pub enum Custody {
 
 /// The owner of a claim, with its epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Claim {
+pub enum Ownership {
     /// This node.
     Own(u64),
     /// Another node.
@@ -58,9 +60,9 @@ pub enum Claim {
     InFile(u64),
 }
 
-impl Claim {
+impl Ownership {
     pub(crate) fn epoch(self) -> u64 {
-        let (Claim::Own(epoch) | Claim::Foreign(epoch) | Claim::InFile(epoch)) = self;
+        let (Ownership::Own(epoch) | Ownership::Foreign(epoch) | Ownership::InFile(epoch)) = self;
         epoch
     }
 }
