@@ -127,7 +127,8 @@ async fn read_file(node: &Node, paths: &JobPaths, id: &str) -> Option<JobFile> {
     None
 }
 
-/// Whether a crash interrupted the creation of a directory. That includes a dangling link: see `legacy_state`.
+/// Whether a crash interrupted the creation of a directory. That includes a dangling link, which the takeover of a
+/// hand-started daemon's state leaves after a reboot.
 fn is_unwritten(paths: &JobPaths) -> bool {
     match fs::read(paths.spec()) {
         Ok(bytes) => bytes.iter().all(|byte| *byte == 0),

@@ -12,6 +12,8 @@
 //! | [`peer`] | the protocol and the client for connections between daemons |
 //! | [`topology`] | computes tunnels, carriers and the exit node |
 //! | [`obstacles`] | the reasons why a job can't go to a node, with their remedies |
+//! | [`release`] | which daemons and shims this release works with |
+//! | `stored` | converts the files and records of earlier releases |
 //! | [`timing`] | the intervals of leases, heartbeats and probes |
 //! | [`state_dir`], [`ids`], [`systemd`], [`task`], [`truncate`] | small helpers |
 

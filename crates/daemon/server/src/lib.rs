@@ -40,6 +40,7 @@ mod membership;
 mod server;
 mod shutdown;
 mod startup;
+mod stored;
 #[cfg(test)]
 mod tests;
 

@@ -37,7 +37,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::configuration::args::{Args, host_name};
-use crate::configuration::{errors, legacy_state};
+use crate::configuration::errors;
 use crate::membership::backup_keeper::Keeper;
 use crate::membership::join::{self, JoinMode};
 use crate::membership::{heartbeat, key_sync, purge};
@@ -234,7 +234,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
             state_dir::create(directory)?;
             // A manually started daemon may have used the socket's directory as its state directory.
             let lock = state_dir::lock(&StatePaths::new(directory))?;
-            legacy_state::take_over(directory, &paths)?;
+            crate::stored::take_over(directory, &paths)?;
             Some(lock)
         }
     };

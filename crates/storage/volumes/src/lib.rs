@@ -49,6 +49,7 @@ mod sharing;
 mod space;
 mod status;
 mod storage;
+mod stored;
 mod tracking;
 pub mod transfer;
 pub mod tree;

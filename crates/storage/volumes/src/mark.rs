@@ -68,28 +68,24 @@ impl Mark {
         Ok(folder.attribute(path, MARK)?.map(|value| Mark::parse(&String::from_utf8_lossy(&value))))
     }
 
-    /// Parses `OWNER NODE STATE [NANOSECONDS [as-of=NANOSECONDS [seal=DIGEST]]]`. Release 0.2 wrote `JOB`, or `JOB NANOSECONDS` once the job had left.
+    /// Parses `OWNER NODE STATE [NANOSECONDS [as-of=NANOSECONDS [seal=DIGEST]]]`.
     fn parse(text: &str) -> Mark {
         let time = |word: Option<&&str>| word.and_then(|word| word.parse().ok()).map(Time::from_ns);
         let words: Vec<&str> = text.split(' ').collect();
-        let owner = words[0].to_owned();
-        match STATES.iter().find(|(_, name)| words.get(2) == Some(name)) {
-            Some((state, _)) => {
-                let as_of = time(words.get(4).and_then(|word| word.strip_prefix("as-of=")).as_ref());
-                let seal = words.get(5).and_then(|word| word.strip_prefix("seal=")).map(str::to_owned);
-                Mark { owner, node: Some(words[1].to_owned()), state: *state, since: time(words.get(3)), as_of, seal }
-            }
-            None => {
-                let since = time(words.get(1));
-                Mark {
-                    owner,
-                    node: None,
-                    state: since.map_or(CopyState::Complete, |_| CopyState::Stale),
-                    since,
-                    as_of: None,
-                    seal: None,
-                }
-            }
+        let Some(&(state, _)) = STATES.iter().find(|(_, name)| words.get(2) == Some(name)) else {
+            let (owner, since) = crate::stored::short_mark(text);
+            let state = if since.is_some() { CopyState::Stale } else { CopyState::Complete };
+            return Mark { owner, node: None, state, since, as_of: None, seal: None };
+        };
+        let as_of = time(words.get(4).and_then(|word| word.strip_prefix("as-of=")).as_ref());
+        let seal = words.get(5).and_then(|word| word.strip_prefix("seal=")).map(str::to_owned);
+        Mark {
+            owner: words[0].to_owned(),
+            node: Some(words[1].to_owned()),
+            state,
+            since: time(words.get(3)),
+            as_of,
+            seal,
         }
     }
 

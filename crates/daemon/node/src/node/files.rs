@@ -108,7 +108,7 @@ pub fn create_directory(paths: &JobPaths) -> io::Result<()> {
 /// If the file system fails.
 pub fn delete_directory(paths: &JobPaths) -> io::Result<()> {
     let (root, deleted) = (paths.root(), paths.root().with_extension(DELETED));
-    // It may be a symbolic link: see `legacy_state`.
+    // It is a symbolic link if the service has taken the job over from a hand-started daemon.
     if let Ok(linked) = fs::read_link(root) {
         ignore_missing(fs::remove_dir_all(linked))?;
     }

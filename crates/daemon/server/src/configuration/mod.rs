@@ -9,7 +9,6 @@ pub(crate) mod args;
 pub(crate) mod errors;
 mod file;
 mod late_network;
-pub(crate) mod legacy_state;
 pub(crate) mod limits;
 
 use std::ffi::OsString;
