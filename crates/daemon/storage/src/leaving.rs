@@ -24,6 +24,17 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// How far ahead the deadline is set.
 const AHEAD_MS: u64 = 15_000;
 
+/// A change of the time up to which a copy's writes are known to be part of its transfer.
+#[derive(Debug, Clone, Copy)]
+enum Deadline {
+    /// The transfer continues, and the job may still write.
+    Extend,
+    /// The transfer has ended with an unknown outcome. It includes no later write.
+    Expire,
+    /// The outcome is known, and the copy's mark says it.
+    Remove,
+}
+
 /// Volumes that may be leaving this node. Dropping this leaves the outcome to [`settle`].
 pub struct Leaving {
     decided: oneshot::Sender<()>,
@@ -35,13 +46,14 @@ impl Leaving {
     #[boxed]
     pub async fn begin(node: &Arc<StorageContext>, storage: &JobStorage) -> Leaving {
         let (node, ids) = (Arc::clone(node), Vec::from_iter(storage.volumes().map(|volume| volume.id.clone())));
-        set(&node, &ids, Some(AHEAD_MS)).await;
+        set(&node, &ids, Deadline::Extend).await;
         let (decided, mut outcome) = oneshot::channel();
         let keeper = task::spawn(async move {
             loop {
                 match tokio::time::timeout(INTERVAL, &mut outcome).await {
-                    Ok(outcome) => return set(&node, &ids, outcome.is_err().then_some(0)).await,
-                    Err(_) => set(&node, &ids, Some(AHEAD_MS)).await,
+                    Ok(Ok(())) => return set(&node, &ids, Deadline::Remove).await,
+                    Ok(Err(_dropped)) => return set(&node, &ids, Deadline::Expire).await,
+                    Err(_) => set(&node, &ids, Deadline::Extend).await,
                 }
             }
         });
@@ -80,13 +92,10 @@ pub(crate) fn committed_copy(
 }
 
 /// Rewrites the record of a current copy without a job, so that no interrupted transfer from it can commit any more. Returns
-/// the new record.
-///
-/// # Errors
-/// If the record has changed, or the store doesn't respond.
+/// the new record. Fails if the record has changed.
 pub(crate) async fn fence(node: &Arc<StorageContext>, stored: &StoredVolume) -> Result<StoredVolume, ApiError> {
     let fenced = records::put(&node.store, Some(stored), &stored.record).await?;
-    set(node, std::slice::from_ref(&stored.record.id), None).await;
+    set(node, std::slice::from_ref(&stored.record.id), Deadline::Remove).await;
     Ok(fenced)
 }
 
@@ -98,7 +107,7 @@ async fn settle_one(node: &Arc<StorageContext>, id: String) -> Result<(), ApiErr
     let Some(volume) = volume.filter(|volume| volume.node != node.name) else { return Ok(()) };
     blocking(node, move |node| {
         let (_lock, deadline_ms) = (lock, inventory::read::<u64>(&node.volumes, &id, LEAVING));
-        // A failover on a node of release 0.4 begins no generation.
+        // A failover in release 0.4 began no generation, so only the job in the record shows it.
         let has_other_job = inventory::entry(&node.volumes, &id)
             .is_some_and(|inventory::InventoryEntry { record, .. }| record.job.is_some() && record.job != volume.job);
         let record = copies::seen_from(&node.name, &volume);
@@ -115,10 +124,14 @@ async fn settle_one(node: &Arc<StorageContext>, id: String) -> Result<(), ApiErr
     .await
 }
 
-async fn set(node: &Arc<StorageContext>, ids: &[String], ahead_ms: Option<u64>) {
+async fn set(node: &Arc<StorageContext>, ids: &[String], change: Deadline) {
     for id in ids.iter().map(String::to_owned) {
-        let (storage, deadline) =
-            (Arc::clone(&node.volumes), ahead_ms.map(|ms| (unix_ms() + ms).to_string().into_bytes()));
+        let deadline_ms = match change {
+            Deadline::Extend => Some(unix_ms() + AHEAD_MS),
+            Deadline::Expire => Some(unix_ms()),
+            Deadline::Remove => None,
+        };
+        let (storage, deadline) = (Arc::clone(&node.volumes), deadline_ms.map(|ms| ms.to_string().into_bytes()));
         // A panic has already been logged.
         let _ = tokio::task::spawn_blocking(move || inventory::write(&storage, &id, LEAVING, deadline)).await;
     }

@@ -3,13 +3,14 @@
 //! Migrations, `move --dry-run`, `drain` and `inspect` all use these checks, so they agree. Nothing is changed on
 //! either node.
 
-use std::path::PathBuf;
+use std::mem::take;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    ApiError, ErrorKind, FilePlan, JobStorage, MigrationCheck, MigrationOptions, NodeAddress, Obstacle, Prevented,
-    Survey, Usage,
+    ApiError, ErrorKind, FilePlan, HeldFile, JobStorage, MigrationCheck, MigrationOptions, NodeAddress, Obstacle,
+    Prevented, Survey, Usage,
 };
 use balance::placement::Violation;
 use checkpoint::Mismatch;
@@ -21,7 +22,7 @@ use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::obstacles::{self, Participants, Reason};
 use daemon_node::peer::client::LAUNCH_TIMEOUT;
 use daemon_node::peer::protocol::{Admission, Arriving, MoveOffer};
-use daemon_node::peer::request;
+use daemon_node::peer::{PeerError, request};
 use daemon_node::task::boxed;
 use daemon_storage::attach;
 use daemon_storage::job_root::JobRoot;
@@ -39,9 +40,7 @@ const HALF_READ_STEP: Duration = Duration::from_millis(50);
 
 /// A migration that has been checked.
 pub(crate) struct Checked {
-    /// The result.
     pub report: MigrationCheck,
-    /// The job's record.
     pub record: JobRecord,
     /// The job's storage with the options of the migration.
     pub storage: JobStorage,
@@ -67,9 +66,6 @@ pub(crate) async fn find_target(node: &Arc<MigrationContext>, to: &str) -> Resul
 }
 
 /// Checks the migration of a job on any node to node `to`, without performing it.
-///
-/// # Errors
-/// If a node or the store doesn't respond.
 #[boxed]
 pub async fn dry_run(
     node: &Arc<MigrationContext>,
@@ -119,10 +115,7 @@ fn failover_obstacle(
     Some(Obstacle::new("invalid_volume", message).remedy(error.hint))
 }
 
-/// Checks the migration of a job of this node.
-///
-/// # Errors
-/// If the target, the store or the shim doesn't respond.
+/// Checks the migration of a job of this node. Fails if the target, the store or the shim doesn't respond.
 pub(crate) async fn check(
     node: &Arc<MigrationContext>,
     job: &LocalJob,
@@ -132,141 +125,210 @@ pub(crate) async fn check(
     let _for_files = node.peers.connect_ahead(target.peer);
     let participants =
         Participants { job: job.file.spec.name.clone(), source: node.name.clone(), target: target.name.clone() };
-    let (mut storage, invalid) = match attach::with_directories(&node.storage, job, &options.volumes).await {
-        Ok(storage) => (storage, None),
-        Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
-        Err(error) => (job.storage(), Some(Obstacle::new("invalid_volume", error.message).remedy(error.hint))),
-    };
-    storage.ship |= options.ship;
-    storage.allow_lock_gap |= options.allow_lock_gap;
-    storage.close_sockets.extend(options.close_sockets.iter().cloned());
-    storage.close_sockets.sort();
-    storage.close_sockets.dedup();
-    if let Some(obstacle) = shim_obstacle(job, &participants).await {
-        let mut report = report(&participants.job, &participants.source, &participants.target, &Survey::default());
-        report.obstacles.push(obstacle);
-        let record = locate::record(&node.store, job.id()).await?;
-        return Ok(Checked { report, record, storage, departure: None, store_latency: None, after_copy: None });
-    }
-    let (record, survey) = tokio::join!(locate::record(&node.store, job.id()), survey(job, &storage));
-    let (record, survey) = (record?, survey?);
-    let mut report = report(&participants.job, &participants.source, &participants.target, &survey);
-    report.obstacles.extend(invalid.or_else(|| failover_obstacle(job, &record, &storage, options, &participants)));
-    tcp_engine::check_switch(job, options, &survey, &mut report);
-    let constraints = job.constraints();
-    if constraints.pin {
-        report.obstacles.push(participants.obstacle(Reason::Constraint(Violation::Pinned)));
-    }
-    let mut checked = Checked { report, record, storage, departure: None, store_latency: None, after_copy: None };
-    if constraints.pin || awaits_pages(&checked.report.obstacles) {
-        return Ok(checked);
-    }
-    let unreachable = |error| {
-        let error = ApiError::from(error);
-        ApiError {
-            message: format!("can't move job {}: node {}: {}", job.label(), target.name, error.message),
-            ..error
+    Preflight { node, job, target, options, participants }.run().await
+}
+
+/// The migration that is being checked.
+struct Preflight<'a> {
+    node: &'a Arc<MigrationContext>,
+    job: &'a LocalJob,
+    target: &'a NodeAddress,
+    options: &'a MigrationOptions,
+    participants: Participants,
+}
+
+/// The result of comparing the job's files with the target's.
+struct PlannedFiles {
+    transfer: FileTransfer,
+    plan: FilePlan,
+    obstacles: Vec<Obstacle>,
+    notes: Vec<String>,
+    disk_bytes: u64,
+}
+
+impl Preflight<'_> {
+    async fn run(&self) -> Result<Checked, ApiError> {
+        let Preflight { node, job, options, participants, .. } = self;
+        let (storage, invalid) = self.storage().await?;
+        if let Some(obstacle) = shim_obstacle(job, participants).await {
+            let record = locate::record(&node.store, job.id()).await?;
+            let mut checked = self.begin(record, storage, &Survey::default());
+            checked.report.obstacles.push(obstacle);
+            return Ok(checked);
         }
-    };
-    node.peers.features(target.peer).await.map_err(unreachable)?;
-    if let Some(obstacle) = tcp_engine::obstacle(job, &checked.record, options, &participants) {
-        checked.report.obstacles.push(obstacle);
-        return Ok(checked);
+        let (record, survey) = tokio::join!(locate::record(&node.store, job.id()), survey(job, &storage));
+        let (record, survey) = (record?, survey?);
+        let invalid = invalid.or_else(|| failover_obstacle(job, &record, &storage, options, participants));
+        let mut checked = self.begin(record, storage, &survey);
+        checked.report.obstacles.extend(invalid);
+        tcp_engine::check_switch(job, options, &survey, &mut checked.report);
+        if job.constraints().pin {
+            checked.report.obstacles.push(participants.obstacle(Reason::Constraint(Violation::Pinned)));
+        } else if !awaits_pages(&checked.report.obstacles) {
+            self.check_target(&mut checked, survey).await?;
+        }
+        Ok(checked)
     }
-    let definition = tcp_engine::on_target(job, options);
-    if survey.needs_gateway
-        && let Some(failure) =
-            gateway::commands::sync_node(&node.network, target).await?.and_then(|health| health.failure)
-    {
-        let reason = Reason::Fault(gateway::failure_finding(&target.name, &failure));
-        checked.report.obstacles.push(participants.obstacle(reason));
+
+    /// The job's storage with the options of the migration, and the obstacle if one of those is invalid.
+    async fn storage(&self) -> Result<(JobStorage, Option<Obstacle>), ApiError> {
+        let Preflight { node, job, options, .. } = self;
+        let (mut storage, invalid) = match attach::with_directories(&node.storage, job, &options.volumes).await {
+            Ok(storage) => (storage, None),
+            Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
+            Err(error) => (job.storage(), Some(Obstacle::new("invalid_volume", error.message).remedy(error.hint))),
+        };
+        storage.ship |= options.ship;
+        storage.allow_lock_gap |= options.allow_lock_gap;
+        storage.close_sockets.extend(options.close_sockets.iter().cloned());
+        storage.close_sockets.sort();
+        storage.close_sockets.dedup();
+        Ok((storage, invalid))
     }
-    let relay_to = relay::relay_to(node, &checked.record, options.sockets).await?;
-    let offer = MoveOffer {
-        spec: job.spec(),
-        record: checked.record.clone(),
-        source: node.address(),
-        relay_to,
-        migration: None,
-        storage: checked.storage.clone(),
-        definition: definition.filter(|definition| !constraints.is_empty() || definition.tcp.is_some()),
-        restarts: 0,
-        state: None,
-        trail: Default::default(),
-    };
-    let ignores_identity = options.ignore_file_identity || checked.storage.ignore_file_identity;
-    checked.after_copy = (!ignores_identity && libraries::are_copied(&survey.offer, &checked.storage))
-        .then(|| request::Admit(Box::new(offer.clone()), survey.offer.clone().into()));
-    let request = request::Admit(Box::new(offer), survey.offer.into());
-    let admission =
-        async { node.peers.request_within(target.peer, request, LAUNCH_TIMEOUT).await.map_err(unreachable) };
-    let plan = async {
-        let needs_files_closed = checked.storage.volumes().next().is_some()
-            || survey
-                .files
-                .iter()
-                .any(|file| matches!(file.usage, Usage::Fifo | Usage::Socket | Usage::Append | Usage::Write));
+
+    /// The result so far, with what the shim has found.
+    fn begin(&self, record: JobRecord, storage: JobStorage, survey: &Survey) -> Checked {
+        let Participants { job, source: from, target: to } = self.participants.clone();
+        let report = MigrationCheck {
+            job,
+            from,
+            to,
+            obstacles: survey.obstacles.clone(),
+            memory_bytes: survey.memory_bytes,
+            notes: survey.process_warnings.clone(),
+            ..MigrationCheck::default()
+        };
+        Checked { report, record, storage, departure: None, store_latency: None, after_copy: None }
+    }
+
+    async fn check_target(&self, checked: &mut Checked, mut survey: Survey) -> Result<(), ApiError> {
+        let Preflight { node, job, target, options, participants } = self;
+        node.peers.features(target.peer).await.map_err(|error| self.unreachable(error))?;
+        if let Some(obstacle) = tcp_engine::obstacle(job, &checked.record, options, participants) {
+            checked.report.obstacles.push(obstacle);
+            return Ok(());
+        }
+        if survey.needs_gateway
+            && let Some(failure) =
+                gateway::commands::sync_node(&node.network, target).await?.and_then(|health| health.failure)
+        {
+            let reason = Reason::Fault(gateway::failure_finding(&target.name, &failure));
+            checked.report.obstacles.push(participants.obstacle(reason));
+        }
+        let awaits_libraries =
+            !self.ignores_identity(&checked.storage) && libraries::are_copied(&survey.offer, &checked.storage);
+        let offer = self.offer(&checked.record, &checked.storage).await?;
+        let request = request::Admit(Box::new(offer), take(&mut survey.offer).into());
+        checked.after_copy = awaits_libraries.then(|| request.clone());
+        let (admission, files) = tokio::join!(
+            node.peers.request_within(target.peer, request, LAUNCH_TIMEOUT),
+            self.plan_files(&checked.storage, take(&mut survey.files))
+        );
+        let mut mismatches = self.note_admission(checked, admission.map_err(|error| self.unreachable(error))?, &survey);
+        match files? {
+            Ok(files) => {
+                let is_copied = |program: &str| files.plan.copies(Path::new(program));
+                mismatches.retain(|it| !matches!(it, Mismatch::MissingProgram { path, .. } if is_copied(path)));
+                self.note_files(checked, files, &survey).await?;
+            }
+            Err(obstacle) => checked.report.obstacles.push(obstacle),
+        }
+        checked.report.obstacles.extend(mismatches.into_iter().map(|it| participants.obstacle(Reason::Mismatch(it))));
+        Ok(())
+    }
+
+    /// The part of the job's offer on which its admission depends.
+    async fn offer(&self, record: &JobRecord, storage: &JobStorage) -> Result<MoveOffer, ApiError> {
+        let definition = tcp_engine::on_target(self.job, self.options);
+        Ok(MoveOffer {
+            spec: self.job.spec(),
+            record: record.clone(),
+            source: self.node.address(),
+            relay_to: relay::relay_to(self.node, record, self.options.sockets).await?,
+            migration: None,
+            storage: storage.clone(),
+            definition: definition.filter(|it| !it.constraints.is_empty() || it.tcp.is_some()),
+            restarts: 0,
+            state: None,
+            trail: Default::default(),
+        })
+    }
+
+    /// The inner error means that the target keeps one of its copies as it is.
+    async fn plan_files(
+        &self,
+        storage: &JobStorage,
+        files: Vec<HeldFile>,
+    ) -> Result<Result<PlannedFiles, Obstacle>, ApiError> {
+        let Preflight { node, job, target, participants, .. } = self;
+        let is_replaced =
+            |file: &HeldFile| matches!(file.usage, Usage::Fifo | Usage::Socket | Usage::Append | Usage::Write);
+        let needs_files_closed = storage.volumes().next().is_some() || files.iter().any(is_replaced);
         let arriving = Arriving { job: Some(job.id().to_owned()), needs_files_closed, ..Arriving::default() };
         let subject = Subject {
             id: job.id().to_owned(),
             started: Time::from_unix_ms(job.file.spec.created_ms),
             participants: participants.clone(),
             root: JobRoot::of(job).await?,
-            ignores_identity,
+            ignores_identity: self.ignores_identity(storage),
         };
-        let departure =
-            match FileTransfer::connect(&node.storage, target, arriving, subject, checked.storage.clone()).await? {
-                Ok(departure) => departure,
-                Err(obstacle) => return Ok(Err(obstacle)),
-            };
-        let files = survey.files;
-        let planned = departure
-            .with(|planner| (planner.plan(files), planner.disk_bytes(), planner.notes.clone(), planner.file_plan()));
-        let planned = planned.await?;
-        Ok::<_, ApiError>(Ok((departure, planned)))
-    };
-    let (admission, plan) = tokio::join!(admission, plan);
-    let Admission { obstacles, mut mismatches, avoided_by, store_latency, socket_memory_max, notes } = admission?;
-    checked.report.notes.extend(notes);
-    checked.store_latency = store_latency;
-    if let Some(other) = avoided_by {
-        node.placement.note_avoided(&participants.job, &target.name, &other);
+        let transfer = match FileTransfer::connect(&node.storage, target, arriving, subject, storage.clone()).await? {
+            Ok(transfer) => transfer,
+            Err(obstacle) => return Ok(Err(obstacle)),
+        };
+        let (obstacles, disk_bytes, notes, plan) = transfer
+            .with(|planner| (planner.plan(files), planner.disk_bytes(), planner.notes.clone(), planner.file_plan()))
+            .await?;
+        Ok(Ok(PlannedFiles { transfer, plan, obstacles, notes, disk_bytes }))
     }
-    checked.report.obstacles.extend(obstacles);
-    if ignores_identity {
-        libraries::accept_risk(&mut checked.report);
-    }
-    if let Some(max_bytes) = socket_memory_max.filter(|max| survey.socket_memory_bytes > *max) {
-        let reason = Reason::SocketMemory { bytes: survey.socket_memory_bytes, max_bytes };
-        checked.report.obstacles.push(participants.obstacle(reason));
-    }
-    let plan = plan?.map_err(|obstacle| checked.report.obstacles.push(obstacle)).ok();
-    if let Some((departure, (mut obstacles, disk_bytes, notes, plan))) = plan {
-        if is_half_read(&obstacles) {
-            obstacles = resurvey(job, &departure, &checked.storage).await?;
+
+    /// Returns the mismatches, which the copy of the files may yet remove.
+    fn note_admission(&self, checked: &mut Checked, admission: Admission, survey: &Survey) -> Vec<Mismatch> {
+        let Admission { obstacles, mismatches, avoided_by, store_latency, socket_memory_max, notes } = admission;
+        checked.report.notes.extend(notes);
+        checked.report.obstacles.extend(obstacles);
+        checked.store_latency = store_latency;
+        if let Some(other) = avoided_by {
+            self.node.placement.note_avoided(&self.participants.job, &self.target.name, &other);
         }
-        let is_copied = |program: &str| plan.copies(std::path::Path::new(program));
-        mismatches.retain(|mismatch| !matches!(mismatch, Mismatch::MissingProgram { path, .. } if is_copied(path)));
+        if self.ignores_identity(&checked.storage) {
+            libraries::accept_risk(&mut checked.report);
+        }
+        if let Some(max_bytes) = socket_memory_max.filter(|max| survey.socket_memory_bytes > *max) {
+            let reason = Reason::SocketMemory { bytes: survey.socket_memory_bytes, max_bytes };
+            checked.report.obstacles.push(self.participants.obstacle(reason));
+        }
+        mismatches
+    }
+
+    async fn note_files(&self, checked: &mut Checked, files: PlannedFiles, survey: &Survey) -> Result<(), ApiError> {
+        let PlannedFiles { transfer, plan, mut obstacles, notes, disk_bytes } = files;
+        if is_half_read(&obstacles) {
+            obstacles = resurvey(self.job, &transfer, &checked.storage).await?;
+        }
         // The plan of a refused migration may lack the copies.
         if obstacles.is_empty() {
-            let Participants { job, source, target } = &participants;
+            let Participants { job, source, target } = &self.participants;
             obstacles.extend(survey.locks.iter().filter_map(|lock| lock.obstacle(&plan, job, source, target)));
         }
         checked.report.obstacles.extend(obstacles);
         checked.report.notes.extend(notes);
-        (checked.report.disk_bytes, checked.departure) = (disk_bytes, Some(departure));
+        (checked.report.disk_bytes, checked.departure) = (disk_bytes, Some(transfer));
+        Ok(())
     }
-    checked
-        .report
-        .obstacles
-        .extend(mismatches.into_iter().map(|mismatch| participants.obstacle(Reason::Mismatch(mismatch))));
-    Ok(checked)
+
+    fn ignores_identity(&self, storage: &JobStorage) -> bool {
+        self.options.ignore_file_identity || storage.ignore_file_identity
+    }
+
+    fn unreachable(&self, error: PeerError) -> ApiError {
+        let error = ApiError::from(error);
+        let message = format!("can't move job {}: node {}: {}", self.job.label(), self.target.name, error.message);
+        ApiError { message, ..error }
+    }
 }
 
 /// Has the target search for [`libraries`], once it has the job's volumes.
-///
-/// # Errors
-/// If the target doesn't respond.
 pub(crate) async fn check_copy(
     node: &MigrationContext,
     target: &NodeAddress,
@@ -278,9 +340,6 @@ pub(crate) async fn check_copy(
 }
 
 /// Adds the files that the job has opened since its plan was made. Waits for it to finish reading a directory.
-///
-/// # Errors
-/// If the shim doesn't respond.
 pub(crate) async fn resurvey(
     job: &LocalJob,
     departure: &FileTransfer,
@@ -313,9 +372,6 @@ pub(crate) fn is_momentary(obstacle: &Obstacle) -> bool {
 }
 
 /// Asks a job's shim for the job's obstacles and the files that it uses.
-///
-/// # Errors
-/// If the shim doesn't respond.
 pub(crate) async fn survey(job: &LocalJob, storage: &JobStorage) -> Result<Survey, ApiError> {
     job.shim().survey(covering(storage)).await.map_err(|error| match job.status().phase {
         Phase::Running => error,
@@ -330,12 +386,4 @@ pub(crate) fn covering(storage: &JobStorage) -> FilePlan {
     plan.covered = on_disk.map(|mount| PathBuf::from(&mount.target).into()).collect();
     (plan.close_sockets, plan.allows_lock_gap) = (storage.close_sockets.clone(), storage.allow_lock_gap);
     plan
-}
-
-fn report(job: &str, from: &str, to: &str, survey: &Survey) -> MigrationCheck {
-    let mut report = MigrationCheck::default();
-    (report.job, report.from, report.to) = (job.to_owned(), from.to_owned(), to.to_owned());
-    (report.obstacles, report.memory_bytes) = (survey.obstacles.clone(), survey.memory_bytes);
-    report.notes.clone_from(&survey.process_warnings);
-    report
 }
