@@ -1,5 +1,14 @@
-//! Rolls back a migration whose target won the job but could not start it. The source still has the paused job and can
-//! resume it, because no instruction has run on the target.
+//! Rolls back a migration whose target won the job but could not start it.
+//!
+//! The commit makes the target the owner, but the target may still fail before the job's first instruction, for example
+//! because its shim is killed. The source then has the only intact copy of the paused job. It may resume that copy only if
+//! the job has never run on the target: after one instruction there, a client may have seen a response that the source's
+//! copy would contradict.
+//!
+//! Asking the target is not enough, because its shim may start the job just after the answer. So the answer is a file,
+//! `begun-EPOCH`, which only one of two processes can create. The shim creates it before it resumes the job, and the daemon
+//! creates it, with the content `withdrawn`, when the source asks for the job back. A shim that finds the file never runs
+//! the job, and a daemon that finds the shim's reports that the job has begun.
 
 use std::io;
 use std::sync::Arc;

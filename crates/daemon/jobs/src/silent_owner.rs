@@ -1,6 +1,19 @@
 //! Stops or replaces a job whose node doesn't respond, but is still in the cluster.
 //!
-//! Both only change the job's records. The node learns of that before it can start the job again.
+//! Normally only a job's own node changes the job. Two commands can't wait for that node, and act on the job's records
+//! instead. The node learns of the change before it can start the job again, because a start needs the store.
+//!
+//! **Stop.** A job with `--failover auto` runs on node A, which goes silent, and an operator stops the job. If the command
+//! just failed, the witness would restart the job on another node a few seconds later. If it just wrote "stopped" and
+//! returned, the job might still be running on A. So [`stop`] first writes the intent and deletes the restart record, which
+//! calls the failover off. Then it waits until the ownership record is gone. Either A has read the intent and stopped the
+//! job, or the lease has expired and the witness has declared the job lost, and both prove that it is dead. A job without
+//! a lease has no such proof, so the command fails.
+//!
+//! **Start.** A stopped job is on node A, which is down, and an operator starts it with `--allow-stale`. The job has no
+//! ownership record, so it doesn't run, and A can't start it without a transaction. So [`start`] marks the job as lost,
+//! provided that its records are unchanged, and replaces it as a failover would. Of this transaction and a start on A,
+//! only one can succeed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,9 +43,7 @@ pub(crate) async fn has_lease(node: &Node, job: &Located) -> bool {
 
 /// Keeps a job with automatic failover from being restarted, and waits until its node has stopped it or its lease has
 /// expired. `failure` is the error of the request to its node.
-///
-/// # Errors
-/// That error, if the job has no lease or the store is unreachable. If the job may still run, or has failed over.
+/// It is returned if the job has no lease, or the store is unreachable.
 pub(crate) async fn stop(node: &Arc<Node>, job: &Located, failure: ApiError) -> Result<JobEntry, ApiError> {
     let (name, owner) = (&job.name, &job.node);
     let Some(mut basis) = read(node, job).await.ok().filter(|it| it.records.has_failover()) else {
@@ -74,9 +85,7 @@ pub(crate) async fn stop(node: &Arc<Node>, job: &Located, failure: ApiError) -> 
 }
 
 /// Replaces a job that doesn't run, on node `only` or on the best. `failure` is the error of the request to its node.
-///
-/// # Errors
-/// That error, if the node responds or the job has a claim. Why no node has started the job.
+/// It is returned if the node responds after all, or the job has a claim.
 pub(crate) async fn start(
     node: &Arc<JobContext>,
     job: &Located,

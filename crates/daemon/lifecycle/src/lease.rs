@@ -1,5 +1,18 @@
 //! The lease that lets another node restart a job, without ever running it twice.
 //!
+//! A node that is silent may be down, or only cut off. If its job were restarted after a timeout, a node that is only cut
+//! off would keep running it, and two databases would accept writes under one name. No message can settle this, so time
+//! does: the job may run only until a deadline that its node keeps extending, and another node waits for longer than that
+//! before it declares the job lost. The job's shim enforces the deadline, so that it also holds when the daemon hangs.
+//!
+//! The lease is not kept in the cluster store, because an outage of the store would then kill every such job. It is an
+//! agreement between two nodes: the *holder*, which runs the job, and a *witness*. A *term* is one series of promises by
+//! one witness. The store only *appoints* the term that counts, so the holder needs it only to change its witness.
+//!
+//! For example, the holder sends a renewal at second 0 of its clock, and the witness receives it two seconds later. Then
+//! the holder is cut off. Its shim kills the job at second 15, and the witness declares it lost at second 19. Had the
+//! holder counted from the response instead, a response that took five seconds would let the job run until second 22.
+//!
 //! ```text
 //! shim            holder's daemon              witness                 store
 //!                 |-- read -------------------------------------------->|
@@ -135,7 +148,7 @@ impl<N: PartialEq> Witness<N> {
     /// Whether a job that has appointed this node with this term may be declared lost.
     pub fn has_expired(&self, term: Term, now_ms: u64) -> bool {
         match term.run == self.run {
-            // A holder of release 0.4 drops the length, and counts on the standard one.
+            // This witness has not granted it, and can't tell how long its holder counts.
             true if term.length != self.length => false,
             true => self.terms.get(&term.serial).is_none_or(|(_, last_ms)| term.length.is_over(*last_ms, now_ms)),
             false => term.length.is_over(self.started_ms, now_ms),

@@ -7,7 +7,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `state` | the job's state on its node's disk |
-//! | `store_view` | its manifest and its claim in the cluster store |
+//! | `store_view` | its manifest and its ownership record in the cluster store |
 //! | `role` | whether a node holds the job, given both |
 //! | `messages` | the machine's inputs and outputs |
 //! | `machine` | admits requests, chooses effects, and applies their outcomes |
@@ -16,6 +16,15 @@
 //! | [`containers`] | the containers of one run, which the job's shim supervises |
 //! | [`copies`] | the copies of a volume: which one is current, and which may be overwritten or deleted |
 //! | [`lease`] | when a job must be dead, and when another node may declare it lost |
+//!
+//! # Terms
+//!
+//! * A node has a job's *claim* while the job's ownership record names that node. To *claim* a job is to write that
+//!   record, which also takes the job's name, addresses and volumes.
+//! * A *tombstone* is the manifest of a removed job. It stays for the nodes that don't know of the removal yet.
+//! * After the store was restored from a backup, each node *registers*: it enters the jobs and volumes on its disk. The
+//!   *census* is the list of the nodes that have done so. Until it is complete, a missing record proves nothing.
+//! * A *receipt* is a node's own copy of a stop or a removal that it has written for a job that it doesn't hold.
 //!
 //! # Invariants
 //!

@@ -1,4 +1,8 @@
 //! The rules for a job that the store lists on a node that doesn't have it.
+//!
+//! The same records can mean two things. If the store is up to date, the node's disk has lost the job, and another node
+//! may replace it. If the store is from a backup, the job may have migrated since and still run elsewhere, so that a
+//! replacement would run it twice. The job is then only *missing*, until all nodes have registered.
 
 use crate::state::Intent;
 use crate::store_view::{Custody, Ownership, StoreView};

@@ -1,8 +1,15 @@
 //! The rules for a stop or a removal that no job directory records.
 //!
-//! A backup may lack it, and a node that was down would then restart the job. So the node that writes it to the store
-//! keeps a *receipt* on its disk, and writes it again before it registers in a restored store. A job that may have missed
-//! such a command waits until all nodes have registered.
+//! A restored store is corrected from the nodes' disks. That fails for a command that never reached the job's node.
+//! Suppose that node A is down, and an operator on node B stops its lost job `db`. The store is then restored from a
+//! backup that is older than the stop, and A returns. Its disk and the store both say that `db` should run, so A would
+//! start it.
+//!
+//! So B keeps a *receipt* on its own disk: the manifest that it has written. Before B registers in a restored store, it
+//! writes the stop again, and A doesn't start a job that may have missed such a command until all nodes have registered.
+//!
+//! A receipt must not undo what happened after it. An operator who starts the job again begins a new epoch, so a receipt
+//! yields to any later epoch, and to a run that is recorded after it.
 
 use crate::state::{Intent, Version};
 use crate::store_view::{Custody, ManifestView, StoreView};

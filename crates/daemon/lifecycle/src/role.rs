@@ -1,4 +1,24 @@
-//! Decides whether a node holds a job, from the job's state on its disk and its records in the store.
+//! Decides whether a node *holds* a job: whether it, and no other node, may start, change and remove the job.
+//!
+//! A node has two sources for that, the job's [`State`] on its disk and the job's records in the store, and neither can
+//! always be trusted. Suppose that a job runs on node A at epoch 3 when the store is backed up. The job then migrates to
+//! node B, at epoch 4, and A loses power before it has deleted the job's directory. Finally the store is restored from the
+//! backup. When A returns, both its disk and the store say that it holds the job, while B runs it.
+//!
+//! Always trusting the store fails in the opposite case too: a job that was created after the backup has no records at
+//! all, and must not be deleted for that. So the disk says when it may be wrong. Before a job can change its node, both
+//! nodes save a [`Transit`] mark, and the rule is:
+//!
+//! | Mark | Store | Who decides |
+//! | --- | --- | --- |
+//! | None | Any | The disk: the node holds the job, unless the store shows a later holder or a tombstone |
+//! | Set | Not restored since | The store, which has the outcome of the transit |
+//! | Set | Restored since | All disks together: each node registers its version, and the latest wins |
+//!
+//! In the example, A has a mark and finds a restored store. It is a [`Role::Candidate`] and starts nothing. B registers
+//! epoch 4, and once all nodes have registered, A is [`Role::Superseded`] and deletes the directory.
+//!
+//! A job whose processes run on the node is never superseded, because those prove that it hasn't left.
 
 use crate::state::{State, Transit};
 use crate::store_view::{Custody, ManifestView, Ownership, StoreView};
@@ -6,7 +26,8 @@ use crate::store_view::{Custody, ManifestView, Ownership, StoreView};
 /// A node's relation to a job whose directory it has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// The node holds the job. With a transit mark it must still win a fence.
+    /// The node holds the job. With a transit mark it must first raise the epoch in the store, so that a transfer
+    /// that is still in flight fails.
     Holder,
     /// The job may have been in transit when the store was lost, and no node has registered a later version so far.
     Candidate,
@@ -31,7 +52,8 @@ impl Role {
         }
     }
 
-    /// For a job that has no processes on this node.
+    /// For a job that has no processes on this node. `may_be_elsewhere` is whether it may have been replaced or stopped
+    /// without this node, which a restored store shows only once all nodes have registered.
     pub(crate) fn of_idle(state: &State, stored: &StoreView, may_be_elsewhere: bool) -> Role {
         let awaits_census = may_be_elsewhere && stored.restore != state.restore && !stored.is_complete;
         match (state.transit, tombstone(state, stored)) {
@@ -74,6 +96,7 @@ fn at_rest(state: &State, stored: &StoreView) -> Role {
     }
 }
 
+/// Whether a store that has not been restored shows that a transit has ended with the job on this node.
 fn has_stayed(transit: Transit, state: &State, stored: &StoreView) -> bool {
     match (stored.ownership, stored.manifest) {
         (Some(claim), _) => matches!(claim, Ownership::Own(_)),

@@ -5,9 +5,9 @@ use crate::state::Version;
 /// The store's knowledge of one job.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StoreView {
-    /// The job's manifest, which lasts until the job is removed. It lags behind the claim after a migration.
+    /// The job's manifest, which lasts until the job is removed. It lags behind the ownership record after a migration.
     pub manifest: Option<ManifestView>,
-    /// The job's claim to its name, addresses and volumes, which it has while it runs or waits to be restarted.
+    /// The job's ownership record, which holds its name, addresses and volumes while it runs or waits to be restarted.
     pub ownership: Option<Ownership>,
     /// Identifies the store's latest restore from a backup; 0 if there was none.
     pub restore: u64,
@@ -49,7 +49,7 @@ pub enum Custody {
     Removed,
 }
 
-/// The owner of a claim, with its epoch.
+/// The owner that a job's ownership record names, with its epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ownership {
     /// This node.

@@ -1,8 +1,20 @@
 //! Marks a copy as stale although its transfer was interrupted between the commit and the marking.
 //!
-//! Without a time in the mark, the job's own writes would make that copy look diverged. So the source keeps a deadline
-//! on its disk, and extends it while the transfer lasts. No transfer commits without a last round by this daemon, so
-//! the target has all of the job's writes if it did, and any change after the deadline is a real divergence.
+//! A transfer ends in two steps: the store names the target, and then the source marks its copy as stale, with the time.
+//! A change after the time in a copy's mark counts as a write that the current copy lacks.
+//!
+//! Suppose that a volume arrives on node A at 9:00, its job writes until it migrates to node B at 12:00, and A loses
+//! power just after the commit. A's mark still says 9:00, so three hours of writes that B has would make the copy look
+//! diverged, and the job could not return to A.
+//!
+//! Marking before the commit is no solution, because a crash would then leave the only current copy marked as stale.
+//! Nor is marking with the time of the recovery: if a user has changed the files at 12:30, the next transfer would
+//! overwrite that change.
+//!
+//! So the source keeps a [`Deadline`] on its disk, a few seconds ahead, and extends it while the transfer lasts. No
+//! transfer commits without a last round by this daemon, so if it did commit, the target has all of the job's writes.
+//! When [`settle`] finds that the store names another node, it marks the copy as stale as of the deadline. The job's
+//! writes are older than that, and any later change is a real divergence.
 
 use std::sync::Arc;
 use std::time::Duration;

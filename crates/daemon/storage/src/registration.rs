@@ -1,7 +1,13 @@
 //! Enters this node's volumes in a store that lacks them or, after a restore, has them on other nodes.
 //!
-//! Of two complete copies, the same one [wins](lifecycle::copies::VolumeCopy::register) in whichever order their nodes
-//! register.
+//! Suppose that the store is backed up while a volume is on node A, the volume then moves to node B, and the store is
+//! restored. The record names A, whose copy is marked as stale, so no job can use the volume. B finds a complete copy on
+//! its disk that the store doesn't list, and *registers* it as the current one.
+//!
+//! An interrupted transfer or a failover can leave complete copies on both nodes, and the nodes register in any order.
+//! If the last one won, the order of their reboots would decide which writes survive. So a node replaces a record only
+//! if its copy [wins](lifecycle::copies::VolumeCopy::register): by its generation, and within one by its rank, for which
+//! it asks the other node. The losing copy is kept.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

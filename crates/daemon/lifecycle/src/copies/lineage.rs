@@ -1,4 +1,9 @@
 //! The ancestry of a volume's data, which orders two copies without the store.
+//!
+//! Times alone can't order them. After a failover at 12:01 to a copy from 12:00, a job that was only cut off may write to
+//! its old copy until 12:05. That copy is then the newer one by the clock, but it lacks everything that the replacement
+//! has written, and each has writes that the other lacks. So a start on an old copy begins a new *generation*, and
+//! records up to which time it has the writes of the earlier ones.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,17 @@
 //! The copies of a volume, as a state machine without I/O.
 //!
+//! A volume leaves a copy on each node that it has been on, so that its return transfers only the changes. One copy is
+//! *current*. The danger is to mistake another for it, or to overwrite one that has the only version of some writes.
+//!
+//! The store's record alone can't prevent that. Suppose that a job on node A fails over to a standby copy on node B that
+//! is a minute old. The record now names B, and A's copy looks like any other old one, but it has a minute of
+//! acknowledged writes that B lacks. A migration back to A would overwrite them. Or suppose that the store is restored
+//! from a backup, and names a node that the volume has left since: a job would start on old data without a warning.
+//!
+//! So each copy describes itself. Its [`Mark`] says whether it is complete and when it last equalled the current copy,
+//! and its [`Lineage`] says whose writes it has. A copy is current only if the record and its mark agree. Any other is
+//! *stale* if the current copy has all its writes, and *diverged* if not. Only a stale or partial copy is overwritten.
+//!
 //! A node reads its [`VolumeCopy`] from the disk and the volume's [`Record`] from the store, asks the copy whether a
 //! transition is allowed, and then carries that out. All state is durable, so a crash leaves nothing to rebuild.
 //!
@@ -372,7 +384,7 @@ impl Reclaim {
         match (stored.generation > own.generation, user) {
             (true, LastJob::Idle | LastJob::Claimed) => Reclaimed::Taken,
             (true, LastJob::Same) => Reclaimed::Unchanged,
-            // Shared storage keeps its generation when it gets another job, and so does any volume in release 0.4.
+            // Shared storage keeps its generation when it gets another job, and so did any volume in release 0.4.
             (false, LastJob::Claimed) => Reclaimed::Taken,
             _ if self.is_running || self.is_after_restore => Reclaimed::Rewritten,
             _ => Reclaimed::Unchanged,

@@ -1,7 +1,22 @@
-//! Changes a job's owner at the request of its shims. An uncertain outcome is reported as `Unknown`, never guessed.
+//! Changes a job's owner at the request of its shims.
 //!
-//! The target of a migration *claims* the job. A source that aborts without knowing whether the target has claimed it
-//! *fences* the job: it transfers the job to itself, which makes the target's claim fail.
+//! During the pause, both nodes have a complete copy of the job, and exactly one may resume it. The store decides, with a
+//! compare-and-swap of the ownership record from (source, epoch *n*) to (a node, *n* + 1). The target *commits*: it swaps
+//! in its own name. A source that aborts *fences* the job: it swaps in its own name again.
+//!
+//! Reading the record would not do for the source. Suppose that the connection between the shims breaks after the image
+//! was sent, and the source reads that it is still the owner. The target's request may be in flight, and succeed a moment
+//! after the source has resumed the job. After a fence that request fails, because the epoch is no longer *n*.
+//!
+//! Three more cases follow from the same rule, that a node resumes the job only with a proof:
+//!
+//! * **A response of the store is lost.** The outcome is reported as `Unknown`, never guessed, and the shim asks again
+//!   while the job stays paused. A repeated swap that finds its own result counts as won.
+//! * **The store was restored from a backup**, and so would accept a fence although the job runs on the target. The source
+//!   therefore first asks the target to [withdraw](rollback), and gives up if the job has begun there. With that promise
+//!   it may even resume the job while the store is unreachable.
+//! * **The target has won, but can't start the job.** Once it has promised never to run the job, the source swaps the
+//!   record back, to epoch *n* + 2.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,9 +42,6 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(1);
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Makes `to` the owner of a job, if `from` still is.
-///
-/// # Errors
-/// [`api::ErrorKind::Invalid`] if the job ID is malformed.
 #[boxed]
 pub async fn transfer(
     node: &Arc<Node>,
@@ -42,9 +54,6 @@ pub async fn transfer(
 }
 
 /// Takes back a job that this node owned at `epoch`, after the migration's target has promised never to run it.
-///
-/// # Errors
-/// As [`transfer`].
 #[boxed]
 pub async fn reclaim(node: &Arc<Node>, job: &str, epoch: u64, home: Option<&str>) -> Result<TransferReply, ApiError> {
     let here = Owner { node: node.name.clone(), epoch };
@@ -68,16 +77,13 @@ async fn change(
     let reply = match node.jobs.get(job) {
         _ if change.from.node == IN_FILE && to == IN_FILE => change.keep_in_file().await,
         Some(local) if change.from.node == to => change.fence(&local, begun).await,
-        _ => change.claim().await,
+        _ => change.commit().await,
     };
     tracing::info!(job, from = ?change.from, to, ?reply, "transfer");
     Ok(reply)
 }
 
 /// A job's owner, for a home node that has lost its relay connection.
-///
-/// # Errors
-/// If the store is unreachable.
 #[boxed]
 pub async fn owner(store: &Store, job: &str) -> Result<Option<JobOwner>, ApiError> {
     let record = store.cluster()?.job(&parse(job)?).await.map_err(|error| store.report_error(error))?;
@@ -106,7 +112,7 @@ impl Change<'_> {
         self.cluster.transfer_with_volumes(&self.id, from, self.to, self.home, known.as_ref(), &volumes).await
     }
 
-    async fn claim(&self) -> TransferReply {
+    async fn commit(&self) -> TransferReply {
         if rollback::has_begun(&self.node.jobs, self.id.as_str(), self.next_epoch()) == Begun::Never {
             return lost(Some(self.from.clone()));
         }

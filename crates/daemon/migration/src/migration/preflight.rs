@@ -1,7 +1,19 @@
 //! Checks a migration before it begins, by querying the job's shim and the actual target.
 //!
-//! Migrations, `move --dry-run`, `drain` and `inspect` all use these checks, so they agree. Nothing is changed on
-//! either node.
+//! An obstacle that shows only in the pause costs the job downtime, and one that is never noticed costs it data. For
+//! example, a job writes to `/srv/db/wal`, and the target has a file of that name on a disk of its own. The restore would
+//! succeed, and the job would continue in the wrong file. Only the two nodes together can tell, so the preflight asks both:
+//!
+//! 1. The job's shim *surveys* the running job: the state that can't migrate at all, the job's needs, and its files.
+//! 2. The target *admits* the job, or names what it lacks: a CPU feature, a program, a label, memory.
+//! 3. At the same time, the two daemons *plan* the files. Each is proven shared or equal, or will be copied or created, or
+//!    is an obstacle.
+//!
+//! The plan can remove a finding of the admission, because a program that the target lacks may be among the copies. The
+//! checks continue after most obstacles, so that an operator sees them all at once.
+//!
+//! Migrations, `move --dry-run`, `drain` and `inspect` all use these checks, so they agree. Nothing is changed on either
+//! node. The job keeps running and may open more files, so the plan is checked again in the pause.
 
 use std::mem::take;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,9 @@
-//! Which nodes have registered their jobs in the store since its latest restore from a backup.
+//! The *census*: which nodes have registered their jobs and volumes in the store since its latest restore from a backup.
 //!
-//! Until all have, the store's silence about a job proves nothing.
+//! Until all have, the store's silence about a job proves nothing. For example, a job that was created after the backup
+//! has no record while its node is down. Its volume would look unused, and could be pruned or given to another job. So
+//! each step that concludes something from a missing record first calls [`Census::require_complete`]. A node that never
+//! returns leaves the census when it is forgotten.
 
 use std::collections::HashSet;
 

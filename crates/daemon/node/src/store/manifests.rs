@@ -4,11 +4,11 @@
 //! | --- | --- | --- |
 //! | `manifest/ID` | From `run` until `rm` | [`Manifest`] |
 //! | `definition/ID` | Likewise | The definition, apart so that listings stay small |
-//! | `job/ID` | While the job runs or waits to be restarted | Its *claim*, the only one that a migration's pause changes |
+//! | `job/ID` | While the job runs or waits to be restarted | Its ownership record or *claim*, the only one that a migration's pause changes |
 //! | `lost/ID` | After the loss of its node | Its last claim |
-//! | `restart/ID` | While that loss would restart it | The definition, for every release |
+//! | `restart/ID` | While that loss would restart it | The definition, with its secrets |
 //!
-//! Nodes of earlier releases know only the last three.
+//! A store of release 0.3 or earlier has only the last three.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,12 @@
 //! A redo log that takes a standby's trees from one consistent point to the next, also across a power failure.
 //!
-//! Changes are appended to `ID.journal` while the trees stay as they are. Writing `ID.commit` commits them. Only then are
-//! the trees marked as partial, changed, synced and marked again, and both files are deleted.
+//! A standby copy is needed just when its source has died, which may be in the middle of a refresh. If a refresh wrote to
+//! the trees directly, the copy could then have a database's new data file with its old log: a state that the volume
+//! never had.
+//!
+//! So changes are appended to `ID.journal` while the trees stay as they are. Writing `ID.commit` commits them.
+//! Only then are the trees marked as partial, changed, synced and marked again, and both files are deleted. An
+//! interruption before the commit leaves the old point, and after it the standby node completes the new one alone.
 //!
 //! # Invariants
 //!
