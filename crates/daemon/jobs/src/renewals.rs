@@ -1,6 +1,6 @@
 //! Renews all leases of a node with one request to each witness, so that the traffic doesn't grow with its jobs.
 //!
-//! The requests leave at multiples of the renewal interval. A job's [`Keeper`](crate::lease::Keeper) asks for the next
+//! The requests leave at multiples of the renewal interval. A job's [`Keeper`](crate::run::lease::Keeper) asks for the next
 //! one, and a term for which no keeper asks is left to expire.
 
 use std::collections::HashMap;

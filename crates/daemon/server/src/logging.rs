@@ -14,7 +14,7 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent};
 /// Prefixes of module paths, each with its name in the log. The first match applies.
 const TARGETS: [(&str, &str); 6] = [
     ("daemon_cluster", "daemon"),
-    ("daemon_jobs::standby", "daemon::standby"),
+    ("daemon_jobs::failover::standby", "daemon::standby"),
     ("daemon_jobs", "daemon::jobs"),
     ("daemon_migration", "daemon"),
     ("daemon_node", "daemon"),
@@ -72,11 +72,11 @@ mod tests {
         let format = SubsystemTargets(Format::default().without_time().with_level(false));
         let log = tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).with_ansi(false).event_format(format);
         tracing::subscriber::with_default(log.finish(), || {
-            tracing::info!(target: "daemon_jobs::launch", "daemon_jobs::launch");
-            tracing::info!(target: "daemon_jobs::standby", "b");
+            tracing::info!(target: "daemon_jobs::run::launch", "daemon_jobs::run::launch");
+            tracing::info!(target: "daemon_jobs::failover::standby", "b");
             tracing::info!(target: "volumes", "c");
         });
-        let expected = "daemon::jobs::launch: daemon_jobs::launch\ndaemon::standby: b\nvolumes: c\n";
+        let expected = "daemon::jobs::run::launch: daemon_jobs::run::launch\ndaemon::standby: b\nvolumes: c\n";
         assert_eq!(std::fs::read_to_string(file.path()).unwrap(), expected);
     }
 }

@@ -16,7 +16,9 @@ use daemon_cluster::network::{conflicts, entry, gateway, names, path_state, path
 use daemon_cluster::pki::enroll::{self, Enrollment};
 use daemon_cluster::pki::renew;
 use daemon_cluster::replication::replicas;
-use daemon_jobs::{adopt, failover, sweep};
+use daemon_jobs::failover;
+use daemon_jobs::recovery::sweep;
+use daemon_jobs::run::adopt;
 use daemon_migration::balancer;
 use daemon_migration::monitor::{node_events, recorder};
 use daemon_node::machine::kernel_setup::NodeNetwork;
@@ -349,14 +351,14 @@ fn start_cluster_tasks(node: &Arc<Daemon>) {
     tasks.spawn_loop("balancer records", balancer::records::watch(Arc::clone(&node.balancer)));
     tasks.spawn_loop("balancer", balancer::driver::run(Arc::clone(&node.balancer)));
     tasks.spawn_loop("replicas", replicas::reconcile(Arc::clone(node)));
-    tasks.spawn_loop("standby copies", daemon_jobs::standby::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn_loop("standby copies", daemon_jobs::failover::standby::run(Arc::clone(&node.lifecycle)));
     tasks.spawn_loop("copies of binds", daemon_storage::binds::sweep::run(Arc::clone(&node.storage)));
     tasks.spawn_loop("sweep", sweep::run(Arc::clone(&node.lifecycle)));
-    tasks.spawn_loop("addressed sends", daemon_jobs::addressed_sends::watch(Arc::clone(&node.lifecycle)));
-    tasks.spawn_loop("witness", daemon_jobs::witness::run(Arc::clone(&node.lifecycle)));
-    tasks.spawn_loop("handover", daemon_jobs::handover::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn_loop("addressed sends", daemon_jobs::run::addressed_sends::watch(Arc::clone(&node.lifecycle)));
+    tasks.spawn_loop("witness", daemon_jobs::failover::witness::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn_loop("handover", daemon_jobs::failover::handover::run(Arc::clone(&node.lifecycle)));
     if node.network.options().metrics_listen.is_some() {
-        tasks.spawn_loop("failover readiness", daemon_jobs::readiness::run(Arc::clone(&node.lifecycle)));
+        tasks.spawn_loop("failover readiness", daemon_jobs::failover::readiness::run(Arc::clone(&node.lifecycle)));
     }
     tasks.spawn_loop("failover", failover::run(Arc::clone(&node.lifecycle)));
 }

@@ -16,7 +16,7 @@ use cluster_addr::cluster::RestoreOutcome;
 use cluster_addr::records::IN_FILE;
 use cluster_addr::{JobRecord, Owner};
 use daemon_cluster::placement::search::{self, Choice, Search};
-use daemon_jobs::launch;
+use daemon_jobs::run::launch;
 use daemon_node::node::Node;
 use daemon_node::node::locate::{self, Located};
 use daemon_node::node::registry::{LocalJob, Registry};

@@ -7,7 +7,7 @@ use api::{
 };
 use daemon_cluster::network::gateway;
 use daemon_cluster::placement::search::means_best;
-use daemon_jobs::query;
+use daemon_jobs::commands::query;
 use daemon_node::node::locate::{self, Located};
 use daemon_node::task::boxed;
 use daemon_node::{obstacles, task};

@@ -18,7 +18,7 @@ use cluster_addr::{DrainMark, JobRecord};
 use daemon_cluster::network::entry;
 use daemon_cluster::placement::returns;
 use daemon_cluster::placement::search::{Choice, Planned, Search};
-use daemon_jobs::query;
+use daemon_jobs::commands::query;
 use daemon_node::node::locate::{self, Located};
 use daemon_node::node::members::Members;
 use daemon_node::node::{Node, ping};

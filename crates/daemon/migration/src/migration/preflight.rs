@@ -122,7 +122,7 @@ fn failover_obstacle(
         return Some(Obstacle::new("home_sockets", message).remedy(remedy));
     }
     let has_more = storage.volumes().count() > job.storage().volumes().count();
-    let error = daemon_jobs::failover_options::problem(name, target, &definition, storage).filter(|_| has_more)?;
+    let error = daemon_jobs::run::failover_options::problem(name, target, &definition, storage).filter(|_| has_more)?;
     let message = format!("job {name} could no longer fail over automatically: {}", error.message);
     Some(Obstacle::new("invalid_volume", message).remedy(error.hint))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use api::{ApiError, ErrorKind, JobEntry, JobInspection, MigrationOptions, Obstacle};
 use balance::placement::{Demand, Violation};
 use daemon_cluster::placement::search::{Choice, Planned, Search};
-use daemon_jobs::query::CPU_DEMAND;
+use daemon_jobs::commands::query::CPU_DEMAND;
 use daemon_node::node::locate::Located;
 use daemon_node::obstacles;
 use daemon_node::peer::protocol::placement::Applicant;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::{ApiError, Finding};
 use daemon_jobs::context::JobContext;
-use daemon_jobs::readiness;
+use daemon_jobs::failover::readiness;
 use daemon_node::node::Node;
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::store::leases;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use api::{NodeList, NodeRoute, NodeView};
 use daemon_cluster::network::topology_watch;
 use daemon_cluster::replication::restore;
-use daemon_jobs::{lost_records, reassigned_addresses};
+use daemon_jobs::recovery::{lost_records, reassigned_addresses};
 use daemon_node::node::cluster_file::save_cluster_file;
 use daemon_node::node::members::Member;
 use daemon_node::node::ping;

@@ -12,7 +12,7 @@ use daemon_cluster::network::gateway;
 use daemon_cluster::pki::renew;
 use daemon_cluster::replication::migrate::{finish, refuse_unfinished};
 use daemon_cluster::replication::{replicas, restore};
-use daemon_jobs::reassigned_addresses;
+use daemon_jobs::recovery::reassigned_addresses;
 use daemon_node::ids::random;
 use daemon_node::machine::{self, RunningShim};
 use daemon_node::node::Node;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use api::{ApiError, ErrorKind, Reply};
 use daemon_cluster::pki::issue;
 use daemon_cluster::replication::restore;
-use daemon_jobs::reassigned_addresses;
+use daemon_jobs::recovery::reassigned_addresses;
 use daemon_node::node::Node;
 use daemon_node::peer::PeerStream;
 use daemon_node::peer::protocol::{self, HELLO_MAX, Hello, MAGIC, PROTOCOL, Welcome};

@@ -10,9 +10,10 @@ use cluster_addr::store::StoreError;
 use daemon_cluster::network::{entry, gateway, paths};
 use daemon_cluster::pki::issue;
 use daemon_cluster::replication::{founding, migrate, replicas};
-use daemon_jobs::{
-    attach, capture, launch, port_forward, query, reassigned_addresses, relocate, resolve, rollback, signals,
-};
+use daemon_jobs::commands::query;
+use daemon_jobs::recovery::{reassigned_addresses, resolve, rollback};
+use daemon_jobs::run::{launch, relocate, signals};
+use daemon_jobs::streams::{attach, capture, port_forward};
 use daemon_migration::migration::source::{self, Destination};
 use daemon_migration::migration::{
     cancel, channels, checkpoint_link, checkpoints, link_probe, prediction, preflight, relay, target, upgrade_shim,
@@ -248,7 +249,7 @@ async fn serve_requests(
                 return serve_capture(&node.jobs, stream, request).await;
             }
             PeerRequest::Exec { id, request } => {
-                return daemon_jobs::exec::serve_peer(&node.lifecycle, stream, &id, request).await;
+                return daemon_jobs::streams::exec::serve_peer(&node.lifecycle, stream, &id, request).await;
             }
             PeerRequest::PortForward { id, port } => return port_forward::serve_peer(node, stream, &id, port).await,
             PeerRequest::Migrate { id, node: to, options } => {
@@ -386,17 +387,20 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::FailOver>(launch::run_here(&node.lifecycle, *definition, options).await).await
         }
         PeerRequest::Job(JobRequest::CheckFailover(definition)) => {
-            let checked = daemon_jobs::readiness::check_here(&node.lifecycle, *definition).await;
+            let checked = daemon_jobs::failover::readiness::check_here(&node.lifecycle, *definition).await;
             stream.reply::<request::CheckFailover>(checked).await
         }
         PeerRequest::Job(JobRequest::Enlist { from }) => {
-            stream.reply::<request::Enlist>(Ok(daemon_jobs::witness::enlist(&node.lifecycle, from))).await
+            stream.reply::<request::Enlist>(Ok(daemon_jobs::failover::witness::enlist(&node.lifecycle, from))).await
         }
         PeerRequest::Job(JobRequest::Renew { from, term }) => {
-            stream.reply::<request::Renew>(Ok(daemon_jobs::witness::renew(&node.lifecycle, &from, term))).await
+            stream
+                .reply::<request::Renew>(Ok(daemon_jobs::failover::witness::renew(&node.lifecycle, &from, term)))
+                .await
         }
         PeerRequest::Job(JobRequest::RenewAll { from, terms }) => {
-            let grants = terms.into_iter().map(|term| daemon_jobs::witness::renew(&node.lifecycle, &from, term));
+            let grants =
+                terms.into_iter().map(|term| daemon_jobs::failover::witness::renew(&node.lifecycle, &from, term));
             stream.reply::<request::RenewAll>(Ok(grants.collect())).await
         }
         PeerRequest::Job(JobRequest::Relocate { id, to }) => {
@@ -415,7 +419,9 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
         }
         PeerRequest::Upgrade { id, options } => {
             stream
-                .reply::<request::Upgrade>(daemon_jobs::upgrade::begin_here(&node.lifecycle, &id, *options).await)
+                .reply::<request::Upgrade>(
+                    daemon_jobs::commands::upgrade::begin_here(&node.lifecycle, &id, *options).await,
+                )
                 .await
         }
         PeerRequest::AwaitRelease { id } => {
@@ -558,7 +564,7 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::Remove>(daemon_jobs::commands::remove_here(node, &id).await).await
         }
         PeerRequest::LogTimes { id, from } => {
-            stream.reply::<request::LogTimes>(daemon_jobs::log_times::local(&node.jobs, &id, from).await).await
+            stream.reply::<request::LogTimes>(daemon_jobs::streams::log_times::local(&node.jobs, &id, from).await).await
         }
         PeerRequest::TailOffset { id, lines } => {
             let result = locate::local_part(&node.jobs, &id).and_then(|part| attach::tail_offset(&part, lines));

@@ -188,7 +188,7 @@ impl Shim {
                         shim.output.fetch_add(1, Ordering::SeqCst);
                     }
                 }
-                event = event.wait_for(daemon_jobs::supervise::is_final) => break event.unwrap().clone(),
+                event = event.wait_for(daemon_jobs::run::supervise::is_final) => break event.unwrap().clone(),
             }
         };
         if let ShimEvent::Exited(exit) = last {
@@ -238,7 +238,7 @@ impl Shim {
                 let mut event = self.event.subscribe();
                 loop {
                     let now = event.borrow_and_update().clone();
-                    let last = daemon_jobs::supervise::is_final(&now);
+                    let last = daemon_jobs::run::supervise::is_final(&now);
                     if connection.send(&now).await.is_err() || last || event.changed().await.is_err() {
                         return;
                     }

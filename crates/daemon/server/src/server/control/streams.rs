@@ -10,8 +10,8 @@ use api::{
     ApiError, AttachEvent, AttachInput, CheckpointBegun, Connection, DrainRequest, JobView, MigrationOptions, Reply,
     RestoreBegun, request,
 };
-use daemon_jobs::attach::{self, Attachment};
-use daemon_jobs::capture;
+use daemon_jobs::streams::attach::{self, Attachment};
+use daemon_jobs::streams::capture;
 use daemon_migration::migration::{self, checkpoints, drain};
 use daemon_migration::monitor::operator;
 use daemon_node::node::Node;
@@ -106,7 +106,7 @@ async fn stream_job(
     let begin = match begin {
         Ok((found, request)) => {
             let described = async {
-                daemon_jobs::selectors::require(&node.lifecycle, &request.id).await?;
+                daemon_jobs::commands::selectors::require(&node.lifecycle, &request.id).await?;
                 describe(node, &found).await
             };
             described.await.map(|view| {
