@@ -12,7 +12,7 @@ use anyhow::bail;
 use daemon_node::machine::{self, RunningShim};
 use daemon_node::node::files::shutdown_marker;
 use daemon_node::state_dir;
-use daemon_storage::standby::last_refresh::LastRefresh;
+use daemon_storage::transfer::standby::last_refresh::LastRefresh;
 use host::paths::{JobPaths, StatePaths};
 use nix::libc::SIGTERM;
 use sys::process::{pidfd_open, pidfd_send_signal};

@@ -323,7 +323,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
 fn start_servers(node: &Arc<Daemon>, control: UnixListener, peers: TcpListener) {
     let (tasks, options) = (&node.tasks, node.network.options());
     tasks.spawn_loop("watchdog", systemd::feed_watchdog());
-    daemon_storage::health::start(node);
+    daemon_storage::disks::health::start(node);
     daemon_storage::archives::leftovers::start(&node.storage);
     tasks.spawn_loop("load sampler", daemon_cluster::load::sampler::run(Arc::clone(&node.load)));
     tasks.spawn_loop("control server", control::serve(Arc::clone(node), control));

@@ -10,9 +10,11 @@ use daemon_node::task::boxed;
 use volumes::{Location, Selection, Storage};
 
 use crate::bind_files::copies::Name;
+use crate::blocking;
 use crate::context::StorageContext;
-use crate::survey::{self, Found};
-use crate::{blocking, own_copy, records};
+use crate::copies::records;
+use crate::upkeep::own_copy;
+use crate::upkeep::survey::{self, Found};
 
 /// Removes a volume with its copies. If it `is_named` by a job, its tombstone stays.
 ///
@@ -108,7 +110,7 @@ async fn delete(
     options: Options,
 ) -> Result<Verdict, ApiError> {
     if deletion == Deletion::Removed && !options.is_dry_run {
-        super::standby::receiver::end(node, &volume.id).await;
+        crate::transfer::standby::receiver::end(node, &volume.id).await;
     } else if node.transfers.incoming(&volume.id).is_some() {
         return Ok(Verdict::Kept);
     }
@@ -127,7 +129,7 @@ async fn delete(
     if deletion == Deletion::Removed || !volume.is_current_on(&node.name) {
         own_copy::refuse_if_mounted(node, &volume)?;
     }
-    if deletion == Deletion::Removed && crate::replaced::keep(node, &volume.id, options.is_dry_run).await? {
+    if deletion == Deletion::Removed && crate::upkeep::replaced::keep(node, &volume.id, options.is_dry_run).await? {
         return Ok(Verdict::Kept);
     }
     blocking(node, move |node| own_copy::delete(node, &volume, deletion, options, &lock)).await

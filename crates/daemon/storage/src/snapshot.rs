@@ -13,10 +13,11 @@ use volumes::{FileKind, Location, Root, Selection, Status, Storage, StorageError
 
 use crate::bind_files;
 use crate::bind_files::loan::Fingerprint;
-use crate::dependents::{self, Sign};
-use crate::job_root::JobRoot;
-use crate::lock_tables::LockTables;
-use crate::{copies, devices, paths};
+use crate::copies::{self, devices};
+use crate::files::dependents::{self, Sign};
+use crate::files::job_root::JobRoot;
+use crate::files::lock_tables::LockTables;
+use crate::files::paths;
 
 /// How long the processes of a checkpointed job may take to release its device numbers.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);

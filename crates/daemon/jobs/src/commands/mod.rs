@@ -37,7 +37,7 @@ use daemon_node::store::restart_record;
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::{self, boxed};
 use daemon_storage::containers::own_volumes;
-use daemon_storage::failed_disks;
+use daemon_storage::disks::failed_disks;
 use lifecycle::{Durability, Intent, Operation, Request, Termination};
 
 use crate::context::JobContext;

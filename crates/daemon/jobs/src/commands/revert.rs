@@ -10,7 +10,7 @@ use cluster_addr::NodeRecord;
 use daemon_node::node::registry::LocalJob;
 use daemon_node::peer::protocol::storage::KeptCopy;
 use daemon_node::peer::request;
-use daemon_storage::superseded;
+use daemon_storage::upkeep::superseded;
 use lifecycle::{Definition, Operation, Request};
 
 use crate::context::JobContext;
@@ -52,7 +52,7 @@ pub async fn switch(node: &Arc<JobContext>, job: &LocalJob, name: Option<String>
     let volumes = Vec::from_iter(copies.iter().map(|copy| copy.volume.clone()));
     let switched = async {
         if target == node.name {
-            return daemon_storage::revert::revert(&node.storage, copies).await;
+            return daemon_storage::commands::revert::revert(&node.storage, copies).await;
         }
         Ok(node.peers.request_without_timeout(holder.peer, request::Revert(copies)).await?)
     };
@@ -77,7 +77,7 @@ async fn find(node: &Arc<JobContext>, job: &LocalJob) -> Result<Vec<Candidate>, 
     for member in node.members.all().into_iter().filter(|it| it.is_alive() || it.record.name == node.name) {
         let holder = member.record;
         let copies = if holder.name == node.name {
-            daemon_storage::revert::find(&node.storage, volumes.clone()).await?
+            daemon_storage::commands::revert::find(&node.storage, volumes.clone()).await?
         } else {
             node.peers.request(holder.peer, request::FindKept(volumes.clone())).await?
         };

@@ -10,7 +10,7 @@ use daemon_node::node::locate;
 use daemon_node::node::registry::LocalJob;
 use daemon_node::peer::request;
 use daemon_node::task::{self, boxed};
-use daemon_storage::paths;
+use daemon_storage::files::paths;
 use lifecycle::Durability;
 
 use crate::context::JobContext;

@@ -82,11 +82,11 @@ async fn sweep(node: &Arc<JobContext>) -> Result<bool, ApiError> {
     if census.awaits(&node.name) {
         receipts::apply_all(node).await?;
     }
-    daemon_storage::registration::register(&node.storage, &census).await?;
+    daemon_storage::upkeep::registration::register(&node.storage, &census).await?;
     if is_registered && census.absent.iter().any(|absent| absent.name == node.name) {
         census::set(&node.store, &node.name, Some(census.restore)).await?;
         if census.awaits(&node.name) && Census::read(&node.store).await?.absent.is_empty() {
-            daemon_storage::registration::remove_superseded(&node.storage).await?;
+            daemon_storage::upkeep::registration::remove_superseded(&node.storage).await?;
         }
     }
     Ok(is_registered)

@@ -12,7 +12,7 @@ use daemon_node::store::manifests::Records;
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::{Backoff, boxed};
 use daemon_node::{ids, task};
-use daemon_storage::crashes;
+use daemon_storage::upkeep::crashes;
 use host::paths::JobPaths;
 use lifecycle::{Durability, Intent, Machine, Request};
 

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use api::{ApiError, Bind, ErrorKind, JobStorage, Mount, NodeSource, Source};
 use daemon_node::node::description::Description;
 use daemon_node::node::registry::LocalJob;
+use daemon_storage::attach::mounts;
 use daemon_storage::bind_files::copies::{self, Temporary};
 use daemon_storage::binds::{merge, provide, spares};
-use daemon_storage::{blocking, mounts};
+use daemon_storage::blocking;
 use lifecycle::{Durability, Operation, Request};
 use volumes::{Location, Side, StorageError};
 

@@ -30,7 +30,7 @@ use daemon_node::store::job_cache::JobCache;
 use daemon_node::store::manifests::Records;
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::boxed;
-use daemon_storage::job_root::JobRoot;
+use daemon_storage::files::job_root::JobRoot;
 use daemon_storage::{attach, snapshot};
 use tokio::sync::mpsc;
 

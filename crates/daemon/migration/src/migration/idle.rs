@@ -16,8 +16,8 @@ use daemon_node::peer::protocol::placement::Applicant;
 use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use daemon_storage::attach::fetch;
-use daemon_storage::records;
-use daemon_storage::users::Users;
+use daemon_storage::copies::records;
+use daemon_storage::upkeep::users::Users;
 
 use super::context::MigrationContext;
 use super::targets;

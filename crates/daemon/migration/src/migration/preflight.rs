@@ -37,9 +37,9 @@ use daemon_node::peer::protocol::{Admission, Arriving, MoveOffer};
 use daemon_node::peer::{PeerError, request};
 use daemon_node::task::boxed;
 use daemon_storage::attach;
-use daemon_storage::job_root::JobRoot;
+use daemon_storage::files::job_root::JobRoot;
 use daemon_storage::plan::Subject;
-use daemon_storage::send::FileTransfer;
+use daemon_storage::transfer::send::FileTransfer;
 use volumes::Time;
 
 use super::context::MigrationContext;

@@ -14,7 +14,7 @@ use daemon_cluster::load::stats;
 use daemon_node::node::registry::Phase;
 use daemon_node::node::{Node, locate};
 use daemon_node::task::boxed;
-use daemon_storage::health::{self, Disk};
+use daemon_storage::disks::health::{self, Disk};
 use prometheus::{CounterVec, GaugeVec, Opts, Registry, TextEncoder};
 use tokio::task::JoinSet;
 

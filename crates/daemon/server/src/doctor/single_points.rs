@@ -10,7 +10,7 @@ use daemon_node::store::backup_state::{BackupProblem, BackupState};
 use daemon_node::store::client::Backend;
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::boxed;
-use daemon_storage::records;
+use daemon_storage::copies::records;
 
 /// The store, the CA key and the volumes, in this order. While the store is down, only the first is known.
 /// `forbids_backup` is whether this node has `no-store-backup`.

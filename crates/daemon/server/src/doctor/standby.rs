@@ -19,7 +19,10 @@ pub fn check(node: &Node) -> Vec<Finding> {
         }
         let problem = match (&status.node, status.since_ms) {
             (Some(to), Some(ms)) => {
-                format!("the standby copy of job {name} on node {to} is {} old", daemon_storage::staleness::age(ms).0)
+                format!(
+                    "the standby copy of job {name} on node {to} is {} old",
+                    daemon_storage::upkeep::staleness::age(ms).0
+                )
             }
             _ => format!("job {name} on node {here} has no standby copy"),
         };

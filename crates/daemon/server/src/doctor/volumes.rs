@@ -5,7 +5,7 @@ use std::path::Path;
 
 use api::Finding;
 use daemon_node::node::Node;
-use daemon_storage::health::{self, Disk};
+use daemon_storage::disks::health::{self, Disk};
 use host::text::ShellWord;
 
 /// The disk of the state directory is left to the `storage` module, which needs no daemon.

@@ -13,7 +13,8 @@ use daemon_node::task::boxed;
 use daemon_storage::attach::fetch;
 use daemon_storage::containers::own_volumes;
 use daemon_storage::context::StorageContext;
-use daemon_storage::{deletion, registration, resize};
+use daemon_storage::deletion;
+use daemon_storage::upkeep::{registration, resize};
 
 #[boxed]
 pub async fn serve(node: &Arc<StorageContext>, stream: &mut PeerStream, request: CopyRequest) -> io::Result<()> {
@@ -32,8 +33,10 @@ pub async fn serve(node: &Arc<StorageContext>, stream: &mut PeerStream, request:
         }
         CopyRequest::RankCopy(volume) => stream.reply::<RankCopy>(registration::rank(node, volume).await).await,
         CopyRequest::FindKept(volumes) => {
-            stream.reply::<FindKept>(daemon_storage::revert::find(node, volumes).await).await
+            stream.reply::<FindKept>(daemon_storage::commands::revert::find(node, volumes).await).await
         }
-        CopyRequest::Revert(copies) => stream.reply::<Revert>(daemon_storage::revert::revert(node, copies).await).await,
+        CopyRequest::Revert(copies) => {
+            stream.reply::<Revert>(daemon_storage::commands::revert::revert(node, copies).await).await
+        }
     }
 }

@@ -33,7 +33,8 @@ use daemon_node::store::handle::Store;
 use daemon_node::task::{self, boxed};
 use daemon_storage::attach::{fetch, for_restore};
 use daemon_storage::containers::distribution;
-use daemon_storage::{receive, survey};
+use daemon_storage::transfer::receive;
+use daemon_storage::upkeep::survey;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
@@ -264,7 +265,7 @@ async fn serve_requests(
             PeerRequest::Storage(arriving) => return receive::take(&node.storage, stream, arriving).await,
             PeerRequest::Standby { id, from, volumes, records } => {
                 let link = request::Standby { id, from, volumes, records };
-                return daemon_storage::standby::receiver::serve(&node.storage, stream, link).await;
+                return daemon_storage::transfer::standby::receiver::serve(&node.storage, stream, link).await;
             }
             PeerRequest::Archive(request) => {
                 return daemon_storage::archives::serve_peer(&node.storage, stream, *request).await;

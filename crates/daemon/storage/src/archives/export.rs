@@ -17,7 +17,9 @@ use volumes::{Root, StorageError};
 
 use super::point::Point;
 use super::session::Session;
-use crate::{commands, copies, own_copy, records};
+use crate::commands;
+use crate::copies::{self, records};
+use crate::upkeep::own_copy;
 
 /// The interval of the rounds while a checkpoint copies the job's memory.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);

@@ -20,10 +20,11 @@ use sys::namespaces::mounts::{self, Attributes};
 use sys::namespaces::{self, Namespaces};
 
 use super::session::Session;
+use crate::attach::mounts::{of_alias, of_bind};
 use crate::bind_files::loan;
 use crate::containers::distribution;
-use crate::mounts::{of_alias, of_bind};
-use crate::{copies, own_copy, records};
+use crate::copies::{self, records};
+use crate::upkeep::own_copy;
 
 pub struct IdleRoot {
     tree: OwnedFd,

@@ -17,8 +17,10 @@ use super::incoming::Incoming;
 use super::session::Session;
 use crate::attach::Size;
 use crate::context::StorageContext;
-use crate::users::Users;
-use crate::{commands, copies, deletion, records, replaced};
+use crate::copies::{self, records};
+use crate::upkeep::replaced;
+use crate::upkeep::users::Users;
+use crate::{commands, deletion};
 
 /// The node with the volume's current copy, or this one if there is none or it is down.
 pub async fn node_for(node: &Node, selector: &str) -> Result<String, ApiError> {

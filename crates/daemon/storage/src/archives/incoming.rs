@@ -19,8 +19,8 @@ use super::leftovers;
 use super::session::Session;
 use crate::attach::directory::Reservation;
 use crate::attach::{self, Size};
-use crate::copies::{self, Gap};
-use crate::{inventory, records, registration};
+use crate::copies::{self, Gap, inventory, records};
+use crate::upkeep::registration;
 
 pub struct Incoming<'a> {
     session: &'a Session,

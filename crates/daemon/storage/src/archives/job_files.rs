@@ -23,9 +23,10 @@ use volumes::archive::{self, Destination};
 use super::idle_root::IdleRoot;
 use super::leftovers::Copying;
 use super::session::Session;
-use crate::job_root::{JobRoot, Pinned};
-use crate::own_copy::{self, Scan};
-use crate::{copies, leaving, records};
+use crate::copies::{self, records};
+use crate::files::job_root::{JobRoot, Pinned};
+use crate::upkeep::leaving;
+use crate::upkeep::own_copy::{self, Scan};
 
 const REPEAT: &str = "repeat the command";
 

@@ -13,7 +13,9 @@ use daemon_node::task::Backoff;
 use volumes::{CopyState, Storage};
 
 use crate::context::StorageContext;
-use crate::{attach, blocking, copies, inventory, records, replaced};
+use crate::copies::{self, inventory, records};
+use crate::upkeep::replaced;
+use crate::{attach, blocking};
 
 /// The extension of the record of a volume that is being imported.
 const IMPORTING: &str = "importing";

@@ -13,7 +13,9 @@ use cluster_addr::{JobId, StoredVolume, VolumeKind, VolumeRecord};
 use super::incoming::Incoming;
 use super::session::Session;
 use crate::attach::{Size, directory, fetch};
-use crate::{dependents, records, snapshot};
+use crate::copies::records;
+use crate::files::dependents;
+use crate::snapshot;
 
 /// One volume of a checkpoint.
 struct Restore<'a> {

@@ -12,8 +12,8 @@ use super::{directory, fallback};
 use crate::binds::provide::{self, Need};
 use crate::binds::spares;
 use crate::context::StorageContext;
-use crate::copies::Gap;
-use crate::{own_copy, records, registration, survey};
+use crate::copies::{Gap, records};
+use crate::upkeep::{own_copy, registration, survey};
 
 /// The job that is to start.
 pub struct Start<'a> {

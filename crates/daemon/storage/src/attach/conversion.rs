@@ -15,7 +15,10 @@ use super::{adopt, directory, fetch, invalid, managed, request};
 use crate::containers::distribution;
 use crate::containers::image_files::ImageFiles;
 use crate::context::StorageContext;
-use crate::{blocking, copies, deletion, paths, records, registration};
+use crate::copies::{self, records};
+use crate::files::paths;
+use crate::upkeep::registration;
+use crate::{blocking, deletion};
 
 /// A new volume, and the directory that it is to replace.
 #[derive(Debug, Clone)]

@@ -17,8 +17,9 @@ use tokio::sync::watch;
 use volumes::{CopyState, Mark};
 
 use crate::context::StorageContext;
-use crate::records::{list, refuse_if_used, user_of};
-use crate::{blocking, copies, staleness, unclaimed};
+use crate::copies::records::{list, refuse_if_used, user_of};
+use crate::upkeep::{staleness, unclaimed};
+use crate::{blocking, copies};
 
 static RESERVED: LazyLock<watch::Sender<Vec<String>>> = LazyLock::new(watch::Sender::default);
 

@@ -10,9 +10,9 @@ use lifecycle::copies::{ANY_AGE_MS, Refusal, VolumeCopy};
 
 use super::Start;
 use crate::context::StorageContext;
-use crate::copies::{self, Gap};
-use crate::staleness::{ALTERED, age, is_allowed};
-use crate::{own_copy, records, registration, survey};
+use crate::copies::{self, Gap, records};
+use crate::upkeep::staleness::{ALTERED, age, is_allowed};
+use crate::upkeep::{own_copy, registration, survey};
 
 /// Why the current copy of a volume is unavailable.
 #[derive(Debug)]

@@ -12,11 +12,13 @@ use daemon_node::task::boxed;
 use volumes::{Root, StorageError};
 
 use super::{adopt, invalid};
+use crate::blocking;
 use crate::containers::distribution;
 use crate::containers::image_files::ImageFiles;
 use crate::context::StorageContext;
-use crate::records::{list, put};
-use crate::{blocking, copies, devices, resize};
+use crate::copies::records::{list, put};
+use crate::copies::{self, devices};
+use crate::upkeep::resize;
 
 /// The smallest and the largest file system of a managed volume.
 const SIZE_BYTES: std::ops::RangeInclusive<u64> = (16 << 20)..=resize::SIZE_MAX_BYTES;
@@ -143,7 +145,7 @@ pub(super) fn seed(
         None => std::os::unix::fs::chown(&to, user.map(|(uid, _)| uid), user.map(|(_, gid)| gid)),
         Some((_, found)) if no_copy => std::os::unix::fs::chown(&to, Some(found.uid()), Some(found.gid()))
             .and_then(|()| std::fs::set_permissions(&to, found.permissions())),
-        Some((covered, _)) => crate::paths::copy_tree(covered, &to),
+        Some((covered, _)) => crate::files::paths::copy_tree(covered, &to),
     };
     if let Err(source) = seeded {
         // Otherwise the next start would mistake the partial copy for a complete one.

@@ -12,6 +12,7 @@
 //! | [`fetch`] | brings the current copy from another node |
 //! | `turns` | makes a repeated fetch wait for the running one |
 //! | [`fallback`] | the choices if that copy is unavailable |
+//! | [`mounts`] | prepares the mounts that a job's shim sets up |
 
 mod choice;
 mod conversion;
@@ -19,6 +20,7 @@ pub mod directory;
 pub mod fallback;
 pub mod fetch;
 mod managed;
+pub mod mounts;
 mod request;
 mod resolved;
 mod turns;
@@ -44,8 +46,10 @@ use crate::binds::provide::{self, Need};
 use crate::binds::{spares, write_back};
 use crate::containers::distribution;
 use crate::context::StorageContext;
-use crate::records::{self, put, refuse_if_used};
-use crate::{copies, inventory, own_copy, snapshot};
+use crate::copies::records::{self, put, refuse_if_used};
+use crate::copies::{self, inventory};
+use crate::snapshot;
+use crate::upkeep::own_copy;
 
 /// The storage of a running job with these directories as further volumes. Nothing is changed: see [`record`].
 ///
@@ -177,7 +181,7 @@ pub fn volumes_mut(storage: &mut JobStorage) -> impl Iterator<Item = &mut Volume
 
 /// Marks this node's copy as the current one.
 pub(crate) async fn adopt(node: &Arc<StorageContext>, volume: &VolumeRecord) -> Result<(), ApiError> {
-    super::standby::receiver::end(node, &volume.id).await;
+    crate::transfer::standby::receiver::end(node, &volume.id).await;
     let volume = volume.clone();
     blocking(node, move |node| {
         let root = node.volumes.open(&copies::location(&volume))?;

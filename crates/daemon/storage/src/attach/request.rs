@@ -6,7 +6,7 @@ use api::{Alias, ApiError, JobStorage, Mount, RequestedSource, Source};
 use host::paths::StatePaths;
 
 use super::invalid;
-use crate::paths::{canonical, source_path};
+use crate::files::paths::{canonical, source_path};
 
 /// Maximum number of mounts of a job, whose volumes must fit into one transaction.
 pub(super) const MOUNTS_MAX: usize = 64;

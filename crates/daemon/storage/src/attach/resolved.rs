@@ -18,8 +18,10 @@ use super::choice::{Blank, Choice, Start};
 use super::directory::{self, Reservation};
 use super::{adopt, fallback, fetch, invalid, managed, request};
 use crate::binds::{classify, spares, write_back};
+use crate::blocking;
 use crate::context::StorageContext;
-use crate::{blocking, copies, records, registration, survey, unclaimed};
+use crate::copies::{self, records};
+use crate::upkeep::{registration, survey, unclaimed};
 
 /// A job's storage whose volumes are on this node.
 #[derive(Debug, Default)]

@@ -15,9 +15,8 @@ use api::{Bind, unix_ms};
 use daemon_node::ids;
 use volumes::{CopyState, FileKind, Item, Location, Selection, Storage, StorageError};
 
-use super::at;
-use crate::bind_files::loan;
-use crate::paths::copy_tree;
+use super::{at, loan};
+use crate::files::paths::copy_tree;
 
 /// The extension of the file that makes a copy owed.
 pub(crate) const OWED: &str = "owed";

@@ -10,8 +10,10 @@ use daemon_node::node::Node;
 use volumes::CopyState;
 
 use crate::bind_files::loan::Access;
+use crate::blocking;
 use crate::context::StorageContext;
-use crate::{blocking, paths, records};
+use crate::copies::records;
+use crate::files::paths;
 
 /// The part of the node that gets the command. It is the origin of the files, wherever the job starts.
 pub fn on_client_node(node: &Node, request: &mut StorageRequest, starts_elsewhere: bool) {

@@ -38,7 +38,7 @@ use api::{ApiError, Bind, ErrorKind, NodeAddress};
 use daemon_node::node::Node;
 
 use crate::context::StorageContext;
-use crate::paths;
+use crate::files::paths;
 
 /// Follows the symbolic links to an origin that is on this node.
 ///

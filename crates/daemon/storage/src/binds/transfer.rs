@@ -14,8 +14,9 @@ use volumes::{Storage, StorageError};
 
 use crate::bind_files::loan::is_writable;
 use crate::bind_files::{self, copies, plan};
+use crate::blocking;
 use crate::context::StorageContext;
-use crate::{blocking, connection};
+use crate::link::connection;
 
 /// Gets a new copy for the job with this ID from node `from`: of the copy that `bind` names, or else of the origin.
 /// Returns the bind as this node then has it. The copy `known` is returned instead if it has the same fingerprint.

@@ -21,8 +21,9 @@ use super::{others, transfer};
 use crate::bind_files::copies::{self, Name, OWED, Temporary, is_owed};
 use crate::bind_files::loan::{Fingerprint, Loan, is_writable, mark_owner};
 use crate::bind_files::{self, absence_in, at};
+use crate::blocking;
 use crate::context::StorageContext;
-use crate::{blocking, staleness};
+use crate::upkeep::staleness;
 
 /// Makes the copies of a run that has ended owed, and tries to write them back.
 ///

@@ -14,8 +14,8 @@ use daemon_node::task::boxed;
 use images::{Image, Origin, Progress, Source, SourceOptions};
 
 use super::image_store;
-use crate::connection;
 use crate::context::StorageContext;
+use crate::link::connection;
 
 /// Sends an image of this node to another, and returns the bytes sent. An error of `progress` aborts the transfer, and
 /// so does dropping the future.

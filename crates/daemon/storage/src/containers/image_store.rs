@@ -16,7 +16,8 @@ use images::{Digest, Image, ImageInfo, Removed, Store};
 use lifecycle::Custody;
 
 use crate::context::StorageContext;
-use crate::{records, registration};
+use crate::copies::records;
+use crate::upkeep::registration;
 
 #[boxed]
 pub async fn find(node: &Arc<StorageContext>, name: String) -> Result<Option<ImageInfo>, ApiError> {

@@ -12,8 +12,9 @@ use daemon_node::task::boxed;
 use sys::fs::loop_device::LoopDevice;
 
 use crate::context::StorageContext;
-use crate::users::Users;
-use crate::{copies, deletion, records};
+use crate::copies::{self, records};
+use crate::deletion;
+use crate::upkeep::users::Users;
 
 /// The volumes with these IDs that no other job than `job` uses or owns.
 ///

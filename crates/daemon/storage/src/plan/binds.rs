@@ -14,7 +14,7 @@ use volumes::{Location, Selection, Side, Status, StorageError};
 use super::{Planner, Result};
 use crate::bind_files::copies::{self, Temporary};
 use crate::bind_files::{self, loan};
-use crate::job_root::Pinned;
+use crate::files::job_root::Pinned;
 
 impl Planner {
     /// Plans the bind at `target`, and changes it to what the target mounts. Returns whether those are other files.

@@ -13,7 +13,7 @@ use volumes::{FileKind, Item, Location, Selection, Status};
 
 use super::files::UnsharedPath;
 use super::{Planner, Result, Stage};
-use crate::paths;
+use crate::files::paths;
 
 /// How many of a directory's closed files are looked up at the target.
 const SAMPLED_FILES: usize = 256;

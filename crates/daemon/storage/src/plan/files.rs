@@ -10,7 +10,7 @@ use volumes::transfer::Conflict;
 use volumes::{CopyState, FileKind, Location, Lookup, Mark, Status, Time};
 
 use super::{Planner, Result, Stage};
-use crate::paths;
+use crate::files::paths;
 
 /// A path that the job uses and that isn't on shared storage, with its status on both nodes.
 pub(super) struct UnsharedPath {

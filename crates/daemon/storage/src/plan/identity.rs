@@ -11,8 +11,9 @@ use volumes::Time;
 use volumes::transfer::Transfer;
 
 use super::{Planner, Result, Stage};
-use crate::dependents::{self, BIRTH, DEVICE, Dependent, Found, INODE};
-use crate::{devices, paths};
+use crate::copies::devices;
+use crate::files::dependents::{self, BIRTH, DEVICE, Dependent, Found, INODE};
+use crate::files::paths;
 
 impl Planner {
     /// Checks files that the job holds.

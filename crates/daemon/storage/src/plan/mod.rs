@@ -32,10 +32,10 @@ use volumes::{Location, Lock, Selection, Status, Storage, StorageError, Time};
 
 use crate::bind_files::copies::Temporary;
 use crate::copies;
-use crate::job_root::JobRoot;
-use crate::lock_tables::LockTables;
-use crate::source_check::MountedVolumes;
-use crate::standby_link::{RefreshHold, StandbyLink};
+use crate::files::job_root::JobRoot;
+use crate::files::lock_tables::LockTables;
+use crate::link::source_check::MountedVolumes;
+use crate::link::standby_link::{RefreshHold, StandbyLink};
 
 /// Maximum number of rounds while the job runs.
 const ROUNDS_MAX: u32 = 16;

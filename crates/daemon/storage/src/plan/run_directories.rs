@@ -14,7 +14,7 @@ use volumes::{FileKind, Location, Side, Status, StorageError};
 
 use super::files::UnsharedPath;
 use super::{Planner, Result};
-use crate::paths;
+use crate::files::paths;
 
 const PARENTS: [&str; 2] = ["/run", "/run/lock"];
 /// The directories that the system makes on demand.

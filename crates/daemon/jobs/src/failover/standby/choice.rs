@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::{ApiError, CopyStatus, CopyView, ErrorKind, Reply, Standby};
 use daemon_node::node::registry::LocalJob;
-use daemon_storage::survey;
+use daemon_storage::upkeep::survey;
 use tokio::task::JoinSet;
 
 use crate::context::JobContext;

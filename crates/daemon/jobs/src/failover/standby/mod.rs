@@ -5,7 +5,7 @@
 //! | this one | one task for each job, which opens a link and refreshes the copy |
 //! | [`choice`] | the node of the copy |
 //!
-//! The link and its receiver are in [`daemon_storage::standby`], because migrations and starts use them too. A standby
+//! The link and its receiver are in [`daemon_storage::transfer::standby`], because migrations and starts use them too. A standby
 //! copy is a stale copy with a time of its own, so the store has no record of it.
 
 mod choice;
@@ -20,9 +20,9 @@ use daemon_node::task::boxed;
 use daemon_node::timing::TIMING;
 use daemon_storage::containers::distribution;
 use daemon_storage::copies;
-use daemon_storage::staleness::ALTERED;
-use daemon_storage::standby::{last_refresh, sender};
-use daemon_storage::standby_link::{Pauses, Refresh};
+use daemon_storage::link::standby_link::{Pauses, Refresh};
+use daemon_storage::transfer::standby::{last_refresh, sender};
+use daemon_storage::upkeep::staleness::ALTERED;
 
 use crate::context::JobContext;
 

@@ -17,8 +17,9 @@ use daemon_node::store::{manifests, restart_record};
 use daemon_storage::attach::{Resolved, Start};
 use daemon_storage::bind_files::copies;
 use daemon_storage::binds::write_back;
+use daemon_storage::blocking;
 use daemon_storage::containers::own_volumes;
-use daemon_storage::{blocking, records};
+use daemon_storage::copies::records;
 use lifecycle::Durability;
 
 use super::definition;

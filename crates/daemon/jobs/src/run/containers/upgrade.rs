@@ -8,8 +8,8 @@ use api::upgrade::{ContainerVersion, UpgradeOptions, UpgradeStage, UpgradeStatus
 use api::{ApiError, ErrorKind, JobDefinition, RequestedSource, Source};
 use daemon_node::node::registry::LocalJob;
 use daemon_storage::attach;
+use daemon_storage::attach::mounts::Prepared;
 use daemon_storage::containers::own_volumes;
-use daemon_storage::mounts::Prepared;
 use lifecycle::Durability;
 
 use super::definition;

@@ -15,10 +15,10 @@ use daemon_node::node::description::Description;
 use daemon_node::node::{Node, locate};
 use daemon_node::store::manifests::{Read, Records, lease_key};
 use daemon_node::truncate;
+use daemon_storage::attach::mounts::{self, Prepared};
 use daemon_storage::attach::{self, Resolved, Start};
 use daemon_storage::binds::provide::{self, Need};
 use daemon_storage::binds::{spares, write_back};
-use daemon_storage::mounts::{self, Prepared};
 use lifecycle::Version;
 
 use super::records::{Change, Writer};

@@ -17,7 +17,7 @@ use daemon_node::store::keys::RESTORED;
 use daemon_node::store::manifests::{self, Manifest, Read, Records, Status, definition_key, lease_key, manifest_key};
 use daemon_node::store::restart_record;
 use daemon_node::store::stored_definition::StoredDefinition;
-use daemon_storage::registration;
+use daemon_storage::upkeep::registration;
 use lifecycle::copies::Reclaim;
 use lifecycle::{Intent, StoreView, Version, Write};
 

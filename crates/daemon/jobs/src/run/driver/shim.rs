@@ -15,9 +15,9 @@ use daemon_node::node::locate;
 use daemon_node::node::registry::{LocalJob, Phase, Registry};
 use daemon_node::state_dir::write_json;
 use daemon_node::task::{self, boxed};
-use daemon_storage::attach;
+use daemon_storage::attach::mounts::{self, Prepared};
+use daemon_storage::attach::{self};
 use daemon_storage::containers::distribution;
-use daemon_storage::mounts::{self, Prepared};
 use host::paths::JobPaths;
 use lifecycle::{Cause, Signal};
 

@@ -21,7 +21,8 @@ use daemon_migration::migration::{self, cancel, channels, checkpoints, drain, id
 use daemon_migration::monitor::{cluster_events, cluster_history};
 use daemon_node::node::{Node, locate};
 use daemon_storage::containers::image_store;
-use daemon_storage::{archives, commands, send};
+use daemon_storage::transfer::send;
+use daemon_storage::{archives, commands};
 
 use super::{reply, streams};
 use crate::doctor::{cluster, single_points};
