@@ -9,8 +9,8 @@ use daemon_jobs::context::JobContext;
 use daemon_node::node::{Node, extends_node};
 use daemon_storage::context::StorageContext;
 
-use super::link_probe::LinkProbes;
-use super::waiting_clients::WaitingClients;
+use super::checkpoints::waiting_clients::WaitingClients;
+use super::preflight::link_probe::LinkProbes;
 use crate::monitor::context::MonitorContext;
 
 /// The node with the subsystems that a migration involves.

@@ -26,7 +26,7 @@ use daemon_storage::attach;
 use lifecycle::{Durability, Event, State, Transit};
 
 use super::context::MigrationContext;
-use super::relay;
+use super::links::relay;
 use crate::monitor::recorder;
 
 /// How long to wait for the cleanup of the job's previous migration.
@@ -57,7 +57,11 @@ pub async fn admit(node: &Arc<MigrationContext>, offer: &MoveOffer, needs: Vec<u
         // A shim can't build the offer of a job that has obstacles.
         [] => Ok(Default::default()),
         needs => checkpoint::Offer::from_bytes(needs).map(|needs| {
-            (needs.mismatches(), needs.rejected_sysctls(), super::libraries::obstacle(&needs, &storage, &job, &target))
+            (
+                needs.mismatches(),
+                needs.rejected_sysctls(),
+                super::preflight::libraries::obstacle(&needs, &storage, &job, &target),
+            )
         }),
     });
     let (mismatches, sysctls, library) = found.await.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
@@ -114,7 +118,7 @@ pub async fn take(node: &Arc<MigrationContext>, mut stream: PeerStream, offer: M
             tombstones::note_checkpoint_end(&context, &former).await;
         }
     });
-    crate::migration::trail::write(&job, offer.trail.clone());
+    super::trail::write(&job, offer.trail.clone());
     tracing::info!(job = job.label(), source = offer.source.name, "receiving a job");
     if let Some(record) = offer.migration.filter(|record| record.source == offer.source.name) {
         recorder::receive(&node.monitor, &job, record);

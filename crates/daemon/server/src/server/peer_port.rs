@@ -14,10 +14,12 @@ use daemon_jobs::commands::query;
 use daemon_jobs::recovery::{reassigned_addresses, resolve, rollback};
 use daemon_jobs::run::{launch, relocate, signals};
 use daemon_jobs::streams::{attach, capture, port_forward};
-use daemon_migration::migration::source::{self, Destination};
-use daemon_migration::migration::{
-    cancel, channels, checkpoint_link, checkpoints, link_probe, prediction, preflight, relay, target, upgrade_shim,
-};
+use daemon_migration::migration::checkpoints::{self, checkpoint_link};
+use daemon_migration::migration::commands::upgrade_shim;
+use daemon_migration::migration::links::{channels, relay};
+use daemon_migration::migration::preflight::{self, link_probe, prediction};
+use daemon_migration::migration::source::{self, Destination, cancel};
+use daemon_migration::migration::target;
 use daemon_node::node::description::StartOptions;
 use daemon_node::node::registry::Registry;
 use daemon_node::node::{Node, locate};

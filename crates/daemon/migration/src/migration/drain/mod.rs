@@ -5,6 +5,12 @@
 //! mark after it has made the job visible. Each job is therefore either listed or refused.
 //!
 //! A job counts as present while its processes or its sockets are on the node.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`idle`] | moves a node's stopped jobs and unused volumes |
+
+pub mod idle;
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -33,8 +39,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::context::MigrationContext;
-use super::targets::{self, Targets};
-use super::{preflight, retry, source};
+use super::preflight::targets::{self, Targets};
+use super::preflight::{self};
+use super::source::{self, retry};
 
 /// Maximum number of jobs that are inspected concurrently.
 const INSPECT_CONCURRENCY: usize = 8;

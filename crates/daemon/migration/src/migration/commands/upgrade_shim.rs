@@ -10,9 +10,9 @@ use daemon_node::peer::protocol::placement::Applicant;
 use daemon_node::task::{self, boxed};
 use tokio::sync::mpsc;
 
-use super::context::MigrationContext;
-use super::source;
-use crate::migration;
+use crate::migration::context::MigrationContext;
+use crate::migration::links::forward;
+use crate::migration::source;
 
 /// As [`source::begin`], but if the job is already on node `to` and has an old
 /// shim, upgrades the shim.
@@ -29,7 +29,7 @@ pub async fn begin(
     if job.ended || job.node != to {
         source::begin(node, job, to, options).await
     } else if job.node != node.name {
-        migration::forward::migration(&node.members, &node.peers, job, to, options).await
+        forward::migration(&node.members, &node.peers, job, to, options).await
     } else {
         renew(node, job, options).await
     }
@@ -70,7 +70,7 @@ async fn renew(
             end => return drop(events.send(end)),
         };
         let away = Located { node: other.clone(), ..job.clone() };
-        let back = match migration::forward::migration(&node.members, &node.peers, &away, &node.name, &options).await {
+        let back = match forward::migration(&node.members, &node.peers, &away, &node.name, &options).await {
             Ok(mut back) => forward(&mut back, &events).await,
             Err(error) => MigrationEvent::Failed(error),
         };

@@ -11,8 +11,8 @@ use daemon_node::node::locate::Located;
 use daemon_node::obstacles;
 use daemon_node::peer::protocol::placement::Applicant;
 
-use super::context::MigrationContext;
-use super::preflight;
+use crate::migration::context::MigrationContext;
+use crate::migration::preflight;
 
 /// A running job as its node describes it.
 pub fn applicant(inspection: &JobEntry<JobInspection>) -> Applicant {

@@ -10,9 +10,10 @@ use daemon_node::node::registry::LocalJob;
 use daemon_node::peer::request;
 use daemon_node::task::boxed;
 
-use super::context::MigrationContext;
-use super::limits::transfer_time;
-use super::preflight::{self, Checked};
+use super::Checked;
+use crate::migration::context::MigrationContext;
+use crate::migration::preflight;
+use crate::migration::source::limits::transfer_time;
 
 /// The time that the target takes to sync the last round of files, during the pause.
 const FILE_SYNC_TIME: Duration = Duration::from_millis(15);

@@ -14,6 +14,20 @@
 //!
 //! Migrations, `move --dry-run`, `drain` and `inspect` all use these checks, so they agree. Nothing is changed on either
 //! node. The job keeps running and may open more files, so the plan is checked again in the pause.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`libraries`] | the target's files that the job would take for its loaded libraries |
+//! | [`tcp_engine`] | the job's TCP engine on the target |
+//! | [`prediction`] | the figures of a dry run |
+//! | [`link_probe`] | measures the link for them |
+//! | [`targets`] | finds the best node to which a running job can migrate |
+
+pub(crate) mod libraries;
+pub mod link_probe;
+pub mod prediction;
+pub(crate) mod targets;
+pub(crate) mod tcp_engine;
 
 use std::mem::take;
 use std::path::{Path, PathBuf};
@@ -43,7 +57,7 @@ use daemon_storage::transfer::send::FileTransfer;
 use volumes::Time;
 
 use super::context::MigrationContext;
-use super::{libraries, relay, tcp_engine};
+use super::links::relay;
 
 /// How long a migration waits for a job to finish reading a directory.
 const HALF_READ_TIMEOUT: Duration = Duration::from_secs(5);

@@ -14,7 +14,7 @@ use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use tokio::time::Instant;
 
-use super::source::has_ended;
+use super::has_ended;
 
 /// How long a migration may take to abort.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(30);

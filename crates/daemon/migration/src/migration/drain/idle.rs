@@ -19,8 +19,8 @@ use daemon_storage::attach::fetch;
 use daemon_storage::copies::records;
 use daemon_storage::upkeep::users::Users;
 
-use super::context::MigrationContext;
-use super::targets;
+use crate::migration::context::MigrationContext;
+use crate::migration::preflight::targets;
 
 /// See [`IdleItem`].
 struct Item {

@@ -4,6 +4,16 @@
 //! target's daemon starts a shim that waits, and both daemons hand the connection between them to their shims, which
 //! migrate the job. The shims ask their daemons for two more things: the last round of the files, and the transfer of
 //! ownership (`ownership`), which only the store can decide.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`limits`] | applies the bandwidth and the time limit to the copy of the files |
+//! | [`retry`] | further attempts after a transient obstacle |
+//! | [`cancel`] | cancels a migration |
+
+pub mod cancel;
+pub(crate) mod limits;
+pub(crate) mod retry;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,12 +41,14 @@ use lifecycle::{Operation, Request};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use self::limits::Allowance;
+use self::retry::Retries;
+use super::checkpoints::checkpoint_link;
 use super::context::MigrationContext;
-use super::limits::{self, Allowance};
-use super::preflight::{self, Checked};
-use super::retry::Retries;
+use super::links::{forward, relay};
+use super::preflight::{self, Checked, tcp_engine};
 use super::target::CLEANUP_TIMEOUT;
-use super::{checkpoint_link, forward, relay, tcp_engine, trail};
+use super::trail;
 use crate::monitor::recorder::Recording;
 
 /// How long the target may take to prepare a shim.

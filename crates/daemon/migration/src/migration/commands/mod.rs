@@ -1,4 +1,10 @@
 //! The commands that may choose a running job's target: `migd move`, its dry run, and `migd inspect`.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`upgrade_shim`] | replaces the shim of the previous release by migrating the job away and back |
+
+pub mod upgrade_shim;
 
 use std::sync::Arc;
 
@@ -15,8 +21,9 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::context::MigrationContext;
-use super::targets::{self, Targets};
-use super::{prediction, source, upgrade_shim};
+use super::preflight::prediction;
+use super::preflight::targets::{self, Targets};
+use super::source;
 
 /// As [`upgrade_shim::begin`], but `to` may ask for the best other node.
 ///

@@ -9,7 +9,7 @@ use daemon_node::node::shim_link::Link;
 use daemon_node::peer::{PeerStream, Peers, protocol, request};
 use daemon_node::task::boxed;
 
-use super::context::MigrationContext;
+use crate::migration::context::MigrationContext;
 
 /// The obstacle to checkpointing a job whose sockets are on its home node.
 pub(crate) fn obstacle(job: &LocalJob, record: &JobRecord) -> Option<Obstacle> {

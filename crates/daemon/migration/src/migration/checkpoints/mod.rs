@@ -3,6 +3,14 @@
 //! A checkpoint is a migration to a file, and a restore is a migration from it. The `migd` command plays the role of
 //! the other shim. In between, the store names the file as the job's owner ([`IN_FILE`]), so the job keeps its name and
 //! addresses, and only one node can restore it.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`checkpoint_link`] | connects a job's shim to the client that writes the file |
+//! | [`waiting_clients`] | the clients that wait for such a connection |
+
+pub mod checkpoint_link;
+pub(crate) mod waiting_clients;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,9 +42,9 @@ use daemon_storage::files::job_root::JobRoot;
 use daemon_storage::{attach, snapshot};
 use tokio::sync::mpsc;
 
+use self::waiting_clients::ClientLink;
 use super::context::MigrationContext;
 use super::source::{self, Destination};
-use super::waiting_clients::ClientLink;
 
 /// How long the job's node may take to connect to the node that writes the file.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -69,7 +77,7 @@ pub async fn begin(node: &Arc<MigrationContext>, job: &Located) -> Result<Begun,
         source::depart(node, &locate::local(&node.jobs, &job.id)?, to).await?
     } else {
         let request = request::Checkpoint { id: job.id.clone(), to: node.address(), ticket };
-        super::forward::request(&node.members, &node.peers, job, request).await?
+        super::links::forward::request(&node.members, &node.peers, job, request).await?
     };
     let (sender, receiver) = mpsc::unbounded_channel();
     let link = tokio::select! {
