@@ -31,8 +31,8 @@
 //! * A standby copy is one moment of all its volumes. It changes only by applying a committed journal
 //!   (`volumes/src/transfer/journal.rs`), and never while a job of its node uses it (`transfer/standby/receiver.rs`).
 //! * No job gets a copy that another program has changed, unless `--allow-stale any` is given
-//!   (`volumes/src/transfer/guard.rs`, `volumes/src/seal.rs`).
-//! * No command writes to a copy that has begun to leave its node (`volumes/src/locks.rs`).
+//!   (`volumes/src/transfer/guard.rs`, `volumes/src/copies/seal.rs`).
+//! * No command writes to a copy that has begun to leave its node (`volumes/src/copies/locks.rs`).
 //! * A read-only bind's origin is never changed, and a migration never changes the content that the job sees (`binds`).
 //!   The copy of a writable file is deleted only after its write-back. `binds/simulation.rs` checks this on real files,
 //!   with crashes and repeated requests.

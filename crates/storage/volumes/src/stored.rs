@@ -1,6 +1,6 @@
 //! Converts what earlier releases have stored to today's types.
 
-use crate::status::Time;
+use crate::files::status::Time;
 
 /// Parses a mark of release 0.2: `JOB`, or `JOB NANOSECONDS` once the job had left the copy. Returns the owner, and
 /// when it left.

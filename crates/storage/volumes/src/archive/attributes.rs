@@ -8,8 +8,8 @@ use tar_reader::{Entry, Kind, display};
 
 use super::acl::Acl;
 use super::error::{ArchiveError, Result};
-use crate::metadata::LABEL;
-use crate::tree::{MARK, proc_path};
+use crate::files::metadata::LABEL;
+use crate::files::tree::{MARK, proc_path};
 
 /// The set-user-ID and set-group-ID bits.
 const SET_ID_BITS: u32 = 0o6000;

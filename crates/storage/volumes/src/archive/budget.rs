@@ -11,7 +11,7 @@ use std::os::fd::BorrowedFd;
 
 use rustix::fs::StatVfsMountFlags;
 
-use crate::status::Status;
+use crate::files::status::Status;
 
 /// The least that an entry takes: an inode on the disk, or its place in a collection.
 const ENTRY_BYTES: u64 = 256;

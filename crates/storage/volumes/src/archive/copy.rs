@@ -17,8 +17,8 @@ use super::error::{ArchiveError, InFile, Result};
 use super::input::Input;
 use super::pack::Packer;
 use super::unpack::{Confirm, Purpose, Unpacker, clean, is_device};
-use crate::status::{FileKind, Status};
-use crate::tree::DirHandle;
+use crate::files::status::{FileKind, Status};
+use crate::files::tree::DirHandle;
 
 /// The kernel's limit of symbolic links in one lookup.
 const LINKS_MAX: usize = 40;

@@ -16,9 +16,9 @@ use tar::EntryType;
 use super::error::{ArchiveError, InFile, Result};
 use super::writer::{Member, PIECE_BYTES, Writer};
 use crate::error::is_gone;
-use crate::metadata::Handle;
-use crate::status::{FileId, FileKind, Status};
-use crate::tree::{DirHandle, is_staged, join, proc_path};
+use crate::files::metadata::Handle;
+use crate::files::status::{FileId, FileKind, Status};
+use crate::files::tree::{DirHandle, is_staged, join, proc_path};
 
 /// The headers of a typical entry.
 const HEADER_BYTES: u64 = 1536;

@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, FallocateFlags};
 use rustix::io::Errno;
 
 use super::error::{InFile, Result};
-use crate::tree::{DirHandle, join, parent};
+use crate::files::tree::{DirHandle, join, parent};
 
 /// A new file.
 pub(super) enum Staged {

@@ -20,9 +20,9 @@ use super::error::{ArchiveError, InFile, Result};
 use super::input::Input;
 use super::pack::below;
 use super::staging::{Staged, Staging};
+use crate::files::status::{FileKind, Status};
+use crate::files::tree::{DirHandle, STAGED, check_length, is_within, parent, proc_path, random_name};
 use crate::image::InodeGoal;
-use crate::status::{FileKind, Status};
-use crate::tree::{DirHandle, STAGED, check_length, is_within, parent, proc_path, random_name};
 
 /// A block of this many zeros becomes a hole.
 const HOLE_BYTES: usize = 4096;

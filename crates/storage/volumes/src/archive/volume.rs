@@ -11,7 +11,7 @@ use super::error::{ArchiveError, InFile, Result};
 use super::input::Input;
 use super::pack::Packer;
 use super::unpack::{Purpose, Unpacker};
-use crate::root::Root;
+use crate::copies::root::Root;
 
 /// The first line of the comment. Each further one is the name of a volume.
 const HEADING: &str = "migd volumes\n";

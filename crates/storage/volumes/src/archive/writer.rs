@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use tar::{EntryType, Header};
 
-use crate::status::{Status, Time};
+use crate::files::status::{Status, Time};
 
 const BLOCK_BYTES: usize = 512;
 /// The size of the name fields in a header.

@@ -8,8 +8,8 @@ use std::os::fd::AsFd;
 use sys::fs::fanotify::{Fanotify, Notification};
 use sys::fs::tracepoints::{Operation, Tracepoints};
 
-use crate::ranges::Ranges;
-use crate::status::{FileId, Status};
+use crate::files::ranges::Ranges;
+use crate::files::status::{FileId, Status};
 
 /// Limits the memory for entries, inodes and ranges between two rounds. Beyond it the events count as lost.
 const EVENTS_MAX: usize = 500_000;

@@ -26,12 +26,12 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::leases::Leases;
-use crate::mount_table::Mount;
-use crate::ranges::Ranges;
-use crate::root::{Root, is_marked};
-use crate::scan::Item;
-use crate::status::{FileId, Status};
+use crate::copies::root::{Root, is_marked};
+use crate::files::leases::Leases;
+use crate::files::mount_table::Mount;
+use crate::files::ranges::Ranges;
+use crate::files::scan::Item;
+use crate::files::status::{FileId, Status};
 use collector::{Collector, Events};
 
 /// How often the kernel's queues are emptied. The smaller one holds 16,384 events by default.

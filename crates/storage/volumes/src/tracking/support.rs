@@ -12,8 +12,8 @@ use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags};
 use sys::memory::memfd::SharedMapping;
 
 use super::collector::Collector;
-use crate::status::Status;
-use crate::tree::random_name;
+use crate::files::status::Status;
+use crate::files::tree::random_name;
 
 /// linux/magic.h
 const EXT4: i64 = 0xef53;

@@ -10,15 +10,15 @@ use std::path::PathBuf;
 use serde_bytes::ByteBuf;
 
 use super::protocol::Examined;
-use crate::access::{Account, Permissions};
-use crate::lookup::Space;
-use crate::mark::CopyState;
-use crate::root::Root;
-use crate::scan::Item;
-use crate::status::FileKind;
-use crate::storage::Location;
-use crate::tree::is_within;
-use crate::users::User;
+use crate::copies::lookup::Space;
+use crate::copies::mark::CopyState;
+use crate::copies::root::Root;
+use crate::copies::storage::Location;
+use crate::files::access::{Account, Permissions};
+use crate::files::scan::Item;
+use crate::files::status::FileKind;
+use crate::files::tree::is_within;
+use crate::files::users::User;
 
 /// Why a tree can't be copied to a target. Paths are the target's.
 #[derive(Debug, Clone, PartialEq, Eq)]

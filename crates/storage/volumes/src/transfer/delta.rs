@@ -8,12 +8,12 @@ use std::os::fd::AsFd;
 use super::Round;
 use super::connection::Connection;
 use super::protocol::{Change, Summary};
-use crate::content::{self, Block, Blocks, Hashes};
+use crate::copies::root::Root;
 use crate::error::{At, Result};
-use crate::metadata::{Handle, Metadata};
-use crate::ranges::Ranges;
-use crate::root::Root;
-use crate::status::Status;
+use crate::files::content::{self, Block, Blocks, Hashes};
+use crate::files::metadata::{Handle, Metadata};
+use crate::files::ranges::Ranges;
+use crate::files::status::Status;
 
 /// Without preallocation, a file occupies less than this many bytes beyond its data.
 const PAGE_BYTES: u64 = 4096;

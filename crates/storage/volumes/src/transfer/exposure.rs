@@ -13,11 +13,11 @@ use serde_bytes::ByteBuf;
 
 use super::protocol::{Request, Response};
 use super::{Conflict, Transfer, bytes};
-use crate::access::{self, Account, Permissions};
+use crate::copies::root::Root;
+use crate::copies::storage::{Location, Storage, relative};
 use crate::error::{At, Result, StorageError};
-use crate::root::Root;
-use crate::scan::{Item, Selection};
-use crate::storage::{Location, Storage, relative};
+use crate::files::access::{self, Account, Permissions};
+use crate::files::scan::{Item, Selection};
 
 /// How the target gets a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -16,15 +16,15 @@ use super::names::Names;
 use super::protocol::{Change, LinkTo, TreeId};
 use super::replica::{Replica, Replicas};
 use super::reserve::Loan;
-use crate::content::{BlockSize, Blocks};
-use crate::disk::DiskUsage;
+use crate::copies::lookup::Space;
+use crate::copies::storage::Location;
 use crate::error::{At, Result, StorageError};
+use crate::files::content::{BlockSize, Blocks};
+use crate::files::ranges::Ranges;
+use crate::files::status::{FileId, FileKind};
+use crate::files::tree::{last_name, proc_path};
 use crate::image::Image;
-use crate::lookup::Space;
-use crate::ranges::Ranges;
-use crate::status::{FileId, FileKind};
-use crate::storage::Location;
-use crate::tree::{last_name, proc_path};
+use crate::image::disk::DiskUsage;
 
 const PAGE_BYTES: u64 = 4096;
 /// The share of one range in an extent tree whose nodes are half full.

@@ -18,13 +18,13 @@ use std::time::{Duration, Instant};
 use sys::fs::fanotify::{Fanotify, Notification};
 
 use super::protocol::TreeSpec;
-use crate::by_inode;
+use crate::copies::root::Root;
+use crate::copies::seal::Seal;
+use crate::copies::storage::{Location, Storage};
 use crate::error::{At, Result, busy};
-use crate::root::Root;
-use crate::scan::Item;
-use crate::seal::Seal;
-use crate::status::{FileId, FileKind, Status};
-use crate::storage::{Location, Storage};
+use crate::files::by_inode;
+use crate::files::scan::Item;
+use crate::files::status::{FileId, FileKind, Status};
 
 /// How often the kernel's queue is emptied. It holds 16,384 events by default.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(20);

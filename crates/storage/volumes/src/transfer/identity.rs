@@ -4,10 +4,10 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::fs::{anonymous_device, loop_device, usage};
 
+use crate::copies::root::Root;
+use crate::copies::storage::Location;
 use crate::error::{Result, StorageError};
-use crate::root::Root;
-use crate::status::Time;
-use crate::storage::Location;
+use crate::files::status::Time;
 
 /// The identity of a file in the target's copy of an image, apart from its inode number, which is always kept.
 #[derive(Debug, Clone, Serialize, Deserialize)]

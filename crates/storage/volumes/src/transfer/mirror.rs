@@ -21,19 +21,19 @@ use super::model::{Difference, Inode, Model};
 use super::protocol::{Change, LinkTo, Request, Response, Summary, TreeId, TreeSpec};
 use super::scope::{Paths, Scanner};
 use super::{Round, delta, renames};
-use crate::by_inode;
-use crate::content::{self, Blocks};
+use crate::copies::mark::Sealing;
+use crate::copies::root::{Root, is_marked};
+use crate::copies::storage::Location;
 use crate::error::{At, Result, StorageError, busy, is_gone};
-use crate::leases::Leases;
-use crate::mark::Sealing;
-use crate::metadata::{Handle, Metadata};
-use crate::ranges::WHOLE;
-use crate::root::{Root, is_marked};
-use crate::scan::{Item, Selection};
-use crate::status::{FileKind, Status, Time};
-use crate::storage::Location;
+use crate::files::by_inode;
+use crate::files::content::{self, Blocks};
+use crate::files::leases::Leases;
+use crate::files::metadata::{Handle, Metadata};
+use crate::files::ranges::WHOLE;
+use crate::files::scan::{Item, Selection};
+use crate::files::status::{FileKind, Status, Time};
+use crate::files::tree::{parent, proc_path};
 use crate::tracking::Tracker;
-use crate::tree::{parent, proc_path};
 
 /// Number of files per hash request.
 const HASH_BATCH: usize = 1000;
@@ -592,7 +592,7 @@ fn drop_repeated(items: &mut Vec<Item>) {
     let mut kinds = HashMap::with_capacity(items.len());
     let mut dropped: Option<Vec<u8>> = None;
     items.retain(|Item { path, status }| {
-        if dropped.as_ref().is_some_and(|directory| crate::tree::is_within(path, directory)) {
+        if dropped.as_ref().is_some_and(|directory| crate::files::tree::is_within(path, directory)) {
             return false;
         }
         let first = *kinds.get(&status.inode).unwrap_or(&status.kind);

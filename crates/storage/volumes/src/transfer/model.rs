@@ -5,9 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::mem::replace;
 
-use crate::scan::Item;
-use crate::status::{FileId, FileKind, Status, Time};
-use crate::tree::{last_name, parent};
+use crate::files::scan::Item;
+use crate::files::status::{FileId, FileKind, Status, Time};
+use crate::files::tree::{last_name, parent};
 
 /// An inode of the source. Its number may be reused for another file of the same kind; that looks like a change of
 /// content.

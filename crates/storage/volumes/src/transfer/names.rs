@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::protocol::TreeId;
-use crate::tree::moved;
+use crate::files::tree::moved;
 
 /// A value for each name that the changes have added, and the renames so far.
 pub(super) struct Names<V> {
@@ -19,7 +19,7 @@ impl<V> Default for Names<V> {
 
 impl<V> Names<V> {
     pub fn rename(&mut self, id: TreeId, from: &[u8], to: &[u8]) {
-        let inside = self.added.extract_if(|(tree, path), _| *tree == id && crate::tree::is_within(path, from));
+        let inside = self.added.extract_if(|(tree, path), _| *tree == id && crate::files::tree::is_within(path, from));
         let renamed =
             Vec::from_iter(inside.filter_map(|((_, path), value)| Some(((id, moved(&path, from, to)?), value))));
         self.added.extend(renamed);

@@ -28,15 +28,15 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use super::identity::TargetIdentity;
-use crate::access::{Account, Permissions};
-use crate::content::{BlockSize, Digest, Hashes};
-use crate::lookup::{Lookup, Space};
-use crate::mark::{CopyState, Mark};
-use crate::metadata::Metadata;
-use crate::scan::{Item, Selection};
-use crate::status::{FileKind, Time};
-use crate::storage::Location;
-use crate::users::User;
+use crate::copies::lookup::{Lookup, Space};
+use crate::copies::mark::{CopyState, Mark};
+use crate::copies::storage::Location;
+use crate::files::access::{Account, Permissions};
+use crate::files::content::{BlockSize, Digest, Hashes};
+use crate::files::metadata::Metadata;
+use crate::files::scan::{Item, Selection};
+use crate::files::status::{FileKind, Time};
+use crate::files::users::User;
 
 /// Identifies a tree within a transfer: the number of `Examine` requests before its own.
 pub(super) type TreeId = usize;

@@ -15,16 +15,15 @@ use super::journal::Journal;
 use super::protocol::{Change, Failure, Request, Response, TreeId};
 use super::repair;
 use super::replica::{self, ExaminedTree, Replica, Replicas};
-use crate::baseline::Baseline;
-use crate::content::BlockSize;
+use crate::copies::baseline::Baseline;
+use crate::copies::mark::{self, CopyState, Sealing};
+use crate::copies::storage::{Storage, relative};
 use crate::error::{At, Result, StorageError};
-use crate::mark::{CopyState, Sealing};
-use crate::metadata::{self, Metadata};
-use crate::sharing;
-use crate::status::{FileKind, Time};
-use crate::storage::{Storage, relative};
-use crate::tree::parent;
-use crate::{mark, users};
+use crate::files::content::BlockSize;
+use crate::files::metadata::{self, Metadata};
+use crate::files::status::{FileKind, Time};
+use crate::files::tree::parent;
+use crate::files::{sharing, users};
 
 /// Serves a [`Transfer`](super::Transfer) until it ends.
 ///

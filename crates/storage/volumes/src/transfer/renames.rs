@@ -4,7 +4,7 @@
 //! the model and the target rename it too. Otherwise the round removes its entries, and creates them at the new place.
 //!
 //! The content of such a directory isn't walked, so every round must get it right although its ancestors are being
-//! renamed. Therefore rounds reach directories and files by their inodes ([`crate::by_inode`]).
+//! renamed. Therefore rounds reach directories and files by their inodes ([`crate::files::by_inode`]).
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -15,12 +15,12 @@ use rustix::fs::{Mode, OFlags};
 
 use super::model::{Model, NameId};
 use super::protocol::Change;
-use crate::by_inode;
+use crate::copies::root::Root;
 use crate::error::{At, Result};
-use crate::root::Root;
-use crate::status::{FileId, Status};
+use crate::files::by_inode;
+use crate::files::status::{FileId, Status};
+use crate::files::tree::{proc_path, random_name};
 use crate::tracking::Entries;
-use crate::tree::{proc_path, random_name};
 
 /// A directory with fewer entries beneath it is cheaper to recreate, because each rename makes the target's journal sync.
 const ENTRIES_MIN: usize = 16;

@@ -14,12 +14,12 @@ use serde_bytes::ByteBuf;
 use super::conflict::Conflict;
 use super::protocol::{Request, Response, TreeId};
 use super::{COMPARE_BATCH, Transfer, stash};
-use crate::content::Digest;
+use crate::copies::root::Root;
+use crate::copies::storage::{Storage, create_private_dir};
 use crate::error::{At, Result, StorageError, is_gone};
-use crate::root::Root;
-use crate::scan::Item;
-use crate::storage::{Storage, create_private_dir};
-use crate::tree::{DirHandle, parent};
+use crate::files::content::Digest;
+use crate::files::scan::Item;
+use crate::files::tree::{DirHandle, parent};
 
 impl Transfer {
     /// Lets the transfer replace what other programs have changed in the target's stale copies. Call it first.

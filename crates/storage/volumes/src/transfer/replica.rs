@@ -15,20 +15,20 @@ use super::guard::{Alarm, Guard, Inodes, Occasion, Scrutiny};
 use super::protocol::{Change, Examined, LinkTo, Summary, TreeId, TreeSpec};
 use super::reserve::Loan;
 use super::stash::{Stash, Stashed, hard_link};
-use crate::content::{Blocks, Digest};
+use crate::copies::locks::Lock;
+use crate::copies::lookup::Space;
+use crate::copies::mark::{self, CopyState, Mark, Marker, Sealing};
+use crate::copies::root::{Root, is_marked};
+use crate::copies::seal::Seal;
+use crate::copies::storage::{Location, Storage};
 use crate::error::{At, Result, StorageError, busy};
-use crate::flags;
+use crate::files::content::{Blocks, Digest};
+use crate::files::flags;
+use crate::files::metadata::{self, Handle, Metadata};
+use crate::files::scan::{self, Item, Selection};
+use crate::files::status::{FileKind, Status, Time};
+use crate::files::tree::{DirHandle, is_within, moved, parent};
 use crate::image::InodeGoal;
-use crate::locks::Lock;
-use crate::lookup::Space;
-use crate::mark::{self, CopyState, Mark, Marker, Sealing};
-use crate::metadata::{self, Handle, Metadata};
-use crate::root::{Root, is_marked};
-use crate::scan::{self, Item, Selection};
-use crate::seal::Seal;
-use crate::status::{FileKind, Status, Time};
-use crate::storage::{Location, Storage};
-use crate::tree::{DirHandle, is_within, moved, parent};
 
 /// With more changed entries than this, one syncfs(2) is faster than an fsync(2) of each.
 const MANY_CHANGES: usize = 128;
@@ -470,7 +470,7 @@ impl Replica {
             }
             Before::Absent if is_directory => {
                 let path = storage.path(&spec.location)?;
-                remove_entry(&storage.top()?, crate::storage::relative(&path))
+                remove_entry(&storage.top()?, crate::copies::storage::relative(&path))
             }
             _ => Ok(()),
         }
@@ -648,7 +648,7 @@ impl OpenFile {
                     at,
                     length,
                 ) {
-                    Err(Errno::OPNOTSUPP) if length <= crate::content::BlockSize::MAX.bytes() => {
+                    Err(Errno::OPNOTSUPP) if length <= crate::files::content::BlockSize::MAX.bytes() => {
                         self.file.write_all_at(&vec![0; length as usize], at)
                     }
                     punched => Ok(punched?),

@@ -6,8 +6,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::backing::BLOCK_BYTES;
 use crate::image::Image;
+use crate::image::backing::BLOCK_BYTES;
 
 /// Half of the reserve of a large file system, in blocks.
 const LOAN_MAX: u64 = 2048;

@@ -7,13 +7,13 @@ use std::os::fd::{AsFd, OwnedFd};
 use rustix::fs::OFlags;
 
 use super::model::{Model, NameId};
-use crate::by_inode;
+use crate::copies::root::Root;
 use crate::error::{At, Result, is_gone};
-use crate::root::Root;
-use crate::scan::{self, Item, Selection};
-use crate::status::{FileId, FileKind, Status, Time};
+use crate::files::by_inode;
+use crate::files::scan::{self, Item, Selection};
+use crate::files::status::{FileId, FileKind, Status, Time};
+use crate::files::tree::{join, last_name, parent};
 use crate::tracking::Entries;
-use crate::tree::{join, last_name, parent};
 
 /// Paths in a tree.
 pub(super) type Paths = BTreeSet<Vec<u8>>;

@@ -12,11 +12,11 @@ use std::os::unix::fs::FileExt;
 use rustix::fs::{AtFlags, FallocateFlags, OFlags};
 use rustix::io::Errno;
 
-use crate::content::{BlockSize, Blocks};
-use crate::flags;
-use crate::metadata::{Handle, Metadata};
-use crate::status::{FileKind, Status};
-use crate::tree::{DirHandle, random_name};
+use crate::files::content::{BlockSize, Blocks};
+use crate::files::flags;
+use crate::files::metadata::{Handle, Metadata};
+use crate::files::status::{FileKind, Status};
+use crate::files::tree::{DirHandle, random_name};
 
 /// The stashed files, by slot number.
 #[derive(Default)]

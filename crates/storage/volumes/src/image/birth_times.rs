@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use crate::backing::Backing;
-use crate::status::Time;
+use super::backing::Backing;
+use crate::files::status::Time;
 
 /// The position of `s_uuid` on the device.
 const UUID_AT: u64 = 1024 + 0x68;

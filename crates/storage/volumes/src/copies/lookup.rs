@@ -7,10 +7,10 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, StatVfsMountFlags};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
 
+use super::mark::Mark;
 use crate::error::is_gone;
-use crate::mark::Mark;
-use crate::status::{FileKind, Status};
-use crate::tree::{DirHandle, MARK, join, proc_path};
+use crate::files::status::{FileKind, Status};
+use crate::files::tree::{DirHandle, MARK, join, proc_path};
 
 /// The result of looking up a path on a node. Depths count the path's components: `/` has depth 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,17 +9,17 @@ use std::{fs, io};
 use serde_bytes::ByteBuf;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::content::Digest;
+use super::lookup::Space;
+use super::mark::{self, CopyState, Mark, Marker, Sealing};
 use crate::error::{At, Result, is_gone};
-use crate::image::Image;
-use crate::lookup::Space;
-use crate::mark::{self, CopyState, Mark, Marker, Sealing};
-use crate::mount_table::{self, Mount};
-use crate::scan::{self, Item, Selection};
-use crate::status::{FileKind, Status, Time};
-use crate::tree::{DirHandle, join, proc_path};
-use crate::users::{self, User};
-use crate::{birth_times, flags};
+use crate::files::content::Digest;
+use crate::files::flags;
+use crate::files::mount_table::{self, Mount};
+use crate::files::scan::{self, Item, Selection};
+use crate::files::status::{FileKind, Status, Time};
+use crate::files::tree::{DirHandle, join, proc_path};
+use crate::files::users::{self, User};
+use crate::image::{Image, birth_times};
 
 /// An open tree.
 #[derive(Debug)]

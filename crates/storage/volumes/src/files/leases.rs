@@ -6,7 +6,7 @@ use std::path::Path;
 
 use sys::fs::leases::WriteLeases;
 
-use crate::status::Status;
+use super::status::Status;
 
 /// A snapshot of the files that have write leases on this machine.
 #[derive(Debug, Default)]

@@ -8,6 +8,20 @@
 //! with that number, and consist of whole groups: all then have the same inode numbers.
 //!
 //! The daemon's mount is detached and the loop device is set to autoclear, so both disappear with their last user.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`birth_times`] | sets the birth times of its files |
+//! | [`growth`] | grows its file system |
+//! | [`backing`] | allocates the disk blocks that it uses or will use next |
+//! | [`space`] | limits it to its disk's free space |
+//! | [`disk`] | the usage of that disk |
+
+pub(crate) mod backing;
+pub(crate) mod birth_times;
+pub(crate) mod disk;
+pub(crate) mod growth;
+pub(crate) mod space;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -26,10 +40,9 @@ use serde::ser::SerializeStruct;
 use serde::{Deserialize, Serialize, Serializer};
 use sys::fs::loop_device::{self, LoopDevice};
 
-use crate::backing::{self, Backing, Superblock};
-use crate::disk::DiskUsage;
-use crate::growth;
-use crate::tree::DirHandle;
+use self::backing::{Backing, Superblock};
+use self::disk::DiskUsage;
+use crate::files::tree::DirHandle;
 
 const BLOCK_BYTES: u32 = 4096;
 /// Listed in full, since defaults differ between versions of e2fsprogs, and some features take an inode.

@@ -3,11 +3,11 @@
 //! Any change to an entry sets its `ctime`, and adding, removing or renaming one sets that of its directory. Marking sets
 //! the `ctime` of the marked directories too, so for these the mark has a digest of the metadata instead.
 
+use super::mark::{self, Mark};
+use super::root::{Root, is_marked};
 use crate::error::{At, Result};
-use crate::mark::{self, Mark};
-use crate::root::{Root, is_marked};
-use crate::scan::Item;
-use crate::status::{Status, Time};
+use crate::files::scan::Item;
+use crate::files::status::{Status, Time};
 
 /// The state of a tree at one time.
 #[derive(Debug, Clone)]

@@ -20,7 +20,7 @@ use std::io;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use crate::backing::{Backing, GROUP_BLOCKS, Group};
+use crate::image::backing::{Backing, GROUP_BLOCKS, Group};
 
 /// How long the group of an allocation counts as a likely goal.
 const RECENT: Duration = Duration::from_secs(60);

@@ -13,8 +13,8 @@ use std::os::unix::fs::FileExt;
 use rustix::fs::{Advice, FallocateFlags};
 use rustix::io::Errno;
 
-use crate::disk::DiskUsage;
-use crate::tree::proc_path;
+use super::disk::DiskUsage;
+use crate::files::tree::proc_path;
 
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 pub(crate) const GROUP_BLOCKS: u64 = 8 * BLOCK_BYTES;

@@ -7,10 +7,10 @@ use nix::unistd::{Group, User};
 use rustix::fs::{AtFlags, OFlags, StatxAttributes, StatxFlags};
 use serde::{Deserialize, Serialize};
 
+use super::metadata::Handle;
+use super::status::{FileKind, Status};
+use super::tree::{DirHandle, join, proc_path};
 use crate::error::is_gone;
-use crate::metadata::Handle;
-use crate::status::{FileKind, Status};
-use crate::tree::{DirHandle, join, proc_path};
 
 const SEARCH: u32 = 1;
 /// The ID of `nobody`, whose group has other names in other distributions.

@@ -9,8 +9,8 @@ use std::collections::HashMap;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::scan::Item;
-use crate::status::{Status, Time};
+use crate::files::scan::Item;
+use crate::files::status::{Status, Time};
 
 /// The path, size and mtime of each file that a directory had when it became a volume, as sorted hashes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -65,7 +65,7 @@ fn version(item: &Item) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::FileKind;
+    use crate::files::status::FileKind;
 
     fn item(path: &str, kind: FileKind, changed: Time) -> Item {
         let any = Status::of(std::fs::File::open("/").unwrap()).unwrap();

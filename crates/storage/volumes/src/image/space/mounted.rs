@@ -12,9 +12,9 @@ use sys::fs::loop_device::LoopDevice;
 use sys::fs::usage::{self, Free};
 
 use super::runway::{Runway, Surplus};
-use crate::backing::{BLOCK_BYTES, Backing};
+use crate::files::tree::proc_path;
+use crate::image::backing::{BLOCK_BYTES, Backing};
 use crate::image::{self, Image, ImageSpec};
-use crate::tree::proc_path;
 
 /// The directory with an entry for each mounted ext4 file system.
 pub(super) const SYSFS: &str = "/sys/fs/ext4";

@@ -13,18 +13,18 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::namespaces::mounts;
 
-use crate::baseline::Baseline;
-use crate::content::Digest;
+use super::baseline::Baseline;
+use super::locks::{Lock, Locks, Writer};
+use super::lookup::{self, Lookup, Space};
+use super::mark::{self, CopyState};
+use super::root::Root;
 use crate::error::{At, Result, is_gone};
+use crate::files::content::Digest;
+use crate::files::leases::Leases;
+use crate::files::scan::{self, Item, Selection};
+use crate::files::status::{FileKind, Status};
+use crate::files::tree::{self, DirHandle, proc_path};
 use crate::image::{Image, ImageSpec};
-use crate::leases::Leases;
-use crate::locks::{Lock, Locks, Writer};
-use crate::lookup::{self, Lookup, Space};
-use crate::mark::{self, CopyState};
-use crate::root::Root;
-use crate::scan::{self, Item, Selection};
-use crate::status::{FileKind, Status};
-use crate::tree::{self, DirHandle, proc_path};
 
 /// The subdirectory, a tmpfs, with the [volatile](Location::VOLATILE) scratch directories.
 const MEMORY: &str = "memory";

@@ -10,10 +10,10 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use crate::content::Digest;
-use crate::flags;
-use crate::status::{FileKind, Status, Time};
-use crate::tree::{ATTRIBUTE_MAX, DirHandle, MARK, proc_path};
+use super::content::Digest;
+use super::flags;
+use super::status::{FileKind, Status, Time};
+use super::tree::{ATTRIBUTE_MAX, DirHandle, MARK, proc_path};
 
 /// Not copied: SELinux labels files according to each node's own policy.
 pub(crate) const LABEL: &[u8] = b"security.selinux";

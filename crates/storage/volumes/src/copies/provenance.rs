@@ -2,9 +2,9 @@
 
 use std::{fs, io};
 
-use crate::root::Root;
-use crate::status::Status;
-use crate::storage::{Storage, create_private_dir};
+use super::root::Root;
+use super::storage::{Storage, create_private_dir};
+use crate::files::status::Status;
 
 const EXTENSION: &str = "created";
 

@@ -27,7 +27,7 @@ use ballast::Ballast;
 use mounted::Mounted;
 pub use mounted::VolumeState;
 
-use crate::disk::DiskUsage;
+use super::disk::DiskUsage;
 use crate::image;
 
 /// With more room than this and no active volume, each volume adds [`PERIOD_PER_VOLUME`] to the time between passes, up

@@ -10,10 +10,10 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use crate::by_inode;
+use super::by_inode;
+use super::status::{FileKind, Status};
+use super::tree::{DirHandle, check_length, is_staged, join, proc_path};
 use crate::error::{At, Result, is_gone};
-use crate::status::{FileKind, Status};
-use crate::tree::{DirHandle, check_length, is_staged, join, proc_path};
 
 /// Deeper directories are closed while their subdirectories are listed, which bounds the number of descriptors.
 const OPEN_LEVELS_MAX: usize = 64;

@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::fs::IFlags;
 use sys::fs::flags::{self, PROTECTIVE};
 
-use crate::tree::DirHandle;
+use super::tree::DirHandle;
 
 /// The other flags describe a file's layout, or depend on the features and projects of one file system.
 const COPIED: u32 = PROTECTIVE

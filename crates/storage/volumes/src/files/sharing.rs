@@ -8,7 +8,7 @@ use std::io;
 
 use rustix::fs::{AtFlags, OFlags};
 
-use crate::tree::{DirHandle, join, random_name};
+use super::tree::{DirHandle, join, random_name};
 
 const PREFIX: &str = ".migd-probe-";
 

@@ -7,8 +7,8 @@ use std::os::fd::AsFd;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
-use crate::status::{FileId, Status, Time};
-use crate::tree::DirHandle;
+use super::status::{FileId, Status, Time};
+use super::tree::DirHandle;
 
 /// linux/magic.h
 const EXT4: i64 = 0xef53;

@@ -13,10 +13,10 @@ use rustix::fs::{OFlags, XattrFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::{Handle, Metadata};
-use crate::scan::Item;
-use crate::status::{FileKind, Status, Time};
-use crate::tree::{DirHandle, MARK, is_within};
+use crate::files::metadata::{Handle, Metadata};
+use crate::files::scan::Item;
+use crate::files::status::{FileKind, Status, Time};
+use crate::files::tree::{DirHandle, MARK, is_within};
 
 /// The owner and state of a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use sys::fs::loop_device::LoopDevice;
 
-use crate::disk::DiskUsage;
+use super::disk::DiskUsage;
 
 /// The search path for e2fsprogs and util-linux.
 pub(crate) const PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
