@@ -3,6 +3,10 @@
 
 use std::process::Command;
 
+use checkpoint::{IMAGE_VERSION, Offer, PREVIOUS_IMAGE_VERSION, TreeImage};
+use handoff::frame::{HEADER_LEN, Header};
+use handoff::message::{Message, SectionKind};
+use netplane::NetImage;
 use serde_json::Value;
 use tests::Setup;
 use tests::cli::{assert_says, migd, streams};
@@ -46,6 +50,51 @@ fn a_receipt_repeats_its_removal_in_an_older_backup() {
     tests::stored::start(&mut fixture, "A");
     stored_cluster::wait_for_job(&fixture, "removed", Value::is_null);
     assert_says(&migd(&fixture, "ps --all", 0), &["lost"]);
+}
+
+/// The encoded offer, process image and network image of a checkpoint file.
+fn checkpoint_parts(stored: Stored, name: &str) -> [Vec<u8>; 3] {
+    const FILE_HEADER_BYTES: usize = 32;
+    let file = Command::new("gzip").arg("-dc").arg(stored.path(&format!("{name}.job.gz"))).output();
+    let file = file.expect("gzip is installed").stdout;
+    let (mut rest, [mut offer, mut tree, mut net]) = (&file[FILE_HEADER_BYTES..], <[Vec<u8>; 3]>::default());
+    loop {
+        let (header, behind) = rest.split_first_chunk::<HEADER_LEN>().expect("a frame");
+        let header = Header::decode(header).expect("a header");
+        let (payload, behind) = behind.split_at(header.payload_len());
+        match header.open(payload).expect("a message") {
+            Message::Offer(whole) => offer = whole.process,
+            Message::Section { kind: SectionKind::Tree, data } => tree.extend_from_slice(data),
+            Message::Section { kind: SectionKind::Net, data } => net.extend_from_slice(data),
+            Message::ResidualEnd(_) => return [offer, tree, net],
+            _ => {}
+        }
+        rest = behind;
+    }
+}
+
+#[test]
+fn the_images_of_every_release_convert_to_todays_types_and_back() {
+    for (release, name) in
+        [("0.2.0", "counter"), ("0.3.0", "saved-box"), ("0.4.0", "archived"), ("0.5.0", "saved"), ("0.5.0", "archived")]
+    {
+        let [offer, tree, net] = checkpoint_parts(Stored(release), name);
+        let offer = Offer::from_bytes(&offer).expect("an offer");
+        assert!(!offer.processes.is_empty() && !offer.machine.cpu_features.is_empty(), "{release}: {offer:?}");
+        let encoded = rmp_serde::to_vec_named(&offer).expect("it encodes");
+        assert_eq!(Offer::from_bytes(&encoded).expect("an offer"), offer, "{release}");
+
+        let tree = TreeImage::from_bytes(&tree).expect("a tree");
+        assert!(tree.sysctls.iter().all(|(name, _)| !name.starts_with('@')), "{release}: {:?}", tree.sysctls);
+        for readable in [PREVIOUS_IMAGE_VERSION, IMAGE_VERSION] {
+            let encoded = tree.clone().into_bytes(readable).expect("it encodes");
+            assert!(TreeImage::from_bytes(&encoded).expect("a tree") == tree, "{release} as version {readable}");
+        }
+
+        let encode = |bytes: &[u8]| NetImage::from_bytes(bytes).expect("sockets").to_bytes().expect("they encode");
+        let encoded = encode(&net);
+        assert_eq!(encode(&encoded).len(), encoded.len(), "{release}");
+    }
 }
 
 /// Where `new` lacks a field of `old`, or has another type. Null stands for any type.

@@ -30,15 +30,6 @@ pub struct Watch {
     pub data: u64,
 }
 
-/// How an image relates to the baseline. Both lists hold ascending indexes of entries.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Difference {
-    /// The entries that are no longer valid. The image omits all others.
-    pub changed: Vec<u32>,
-    /// The edge-triggered watches that have an event pending; `None` if that is unknown.
-    pub pending: Option<Vec<u32>>,
-}
-
 impl Entry {
     /// F_GETFL.
     pub fn flags(&self) -> i32 {

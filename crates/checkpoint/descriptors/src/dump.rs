@@ -1,15 +1,12 @@
-//! Runs the handlers: before the freeze to find obstacles and required files, and during the pause to dump the fds.
+//! Runs the handlers: before the freeze to find obstacles, and during the pause to dump the fds.
 
 use std::collections::{HashMap, HashSet};
-use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, RawFd};
-use std::os::unix::ffi::OsStringExt;
 
 use checkpoint_model::deadline::Deadline;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::external::External;
-use checkpoint_model::held_file::{self, HeldFile, Usage};
 use checkpoint_model::image::descriptors::{
     EpollWatch, Kind, OpenFile, ProcessLock, SignalTarget, Slot, Table, TargetKind, TreeDescriptors,
 };
@@ -19,9 +16,6 @@ use checkpoint_model::obstacles::cause::Cause;
 use checkpoint_model::obstacles::move_obstacle::MoveObstacle;
 use checkpoint_model::parallel;
 use checkpoint_sandbox::files::hard_links::LinkFinder;
-use checkpoint_sandbox::files::node_paths::NodePaths;
-use checkpoint_sandbox::files::requirements::{RequiredFile, Requirements, WrittenFile};
-use checkpoint_sandbox::namespaces::scan::JobPaths;
 use checkpoint_sandbox::terminals;
 use rustc_hash::FxHashMap;
 use sys::fd::{self, Owner, tty};
@@ -30,7 +24,6 @@ use sys::{Pid, libc};
 
 use crate::epoll_info::{EpollInfo, Prefetched, is_epoll};
 use crate::fd_query::{self, FdStatus};
-use crate::held_paths::{self, Scope};
 use crate::in_flight::{self, Queues};
 use crate::incremental::Incremental;
 use crate::job::{Job, Process, SyscallInjector};
@@ -108,27 +101,6 @@ fn foreign_terminals(view: &ScanContext<'_>) -> Result<Vec<Blocker>> {
 
 fn failure(seen: &ScannedFile, error: io::Error) -> Error {
     Error::process(seen.process, format!("fd {} ({})", seen.number, seen.display_name()), error)
-}
-
-/// Lists the open files that must exist on the target: the files that the job reads, and the files that it writes,
-/// which may change until the freeze.
-///
-/// # Errors
-/// /proc can't be read.
-pub fn required_files(job: &Job<'_>) -> Result<(Vec<RequiredFile>, Vec<WrittenFile>)> {
-    let open = held_paths::of_running(job, &LinkFinder::of(job.init), Scope::RegularFiles)?;
-    let node = NodePaths::read(job.init).map_err(|error| Error::system("reading the job's mounts", error))?;
-    let mut paths = JobPaths::default();
-    let in_job = |(path, usage): (Vec<u8>, Usage)| {
-        let path = match held_paths::in_process(&path) {
-            Some((process, path)) => paths.of(job.init, job.pid_of(process)?, path)?,
-            None => path,
-        };
-        Some(HeldFile::new(OsString::from_vec(path), usage))
-    };
-    let files = held_file::merged(open.paths.into_iter().filter_map(in_job).collect());
-    let Requirements { files, written, .. } = Requirements::of(job.init, &files, |file| node.contains(&file.path));
-    Ok((files, written))
 }
 
 /// Dumps all fds of a frozen job, without any effect that the job could notice. `epolls` are the epoll instances from

@@ -8,12 +8,12 @@ use std::os::fd::RawFd;
 
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::external::{External, ExternalKey, FdKind};
-use checkpoint_model::image::descriptors::{EpollWatch, Kind, TreeDescriptors};
+use checkpoint_model::image::descriptors::{BaselineDifference, EpollWatch, Kind, TreeDescriptors};
 use rustc_hash::{FxHashMap, FxHashSet};
 use sys::fd_tables::{self, Descriptor, Id};
 use sys::libc;
 
-use crate::baseline::{self, Difference, Entry, Watch};
+use crate::baseline::{self, Entry, Watch};
 use crate::fd_query::{self, FdStatus};
 use crate::job::Process;
 use crate::kinds::index32;
@@ -153,13 +153,13 @@ impl Incremental {
     }
 
     /// How the latest dump relates to the baseline; `None` if it has omitted nothing.
-    pub fn difference(&self) -> Option<Difference> {
+    pub fn difference(&self) -> Option<BaselineDifference> {
         let states = (0..).zip(self.states.as_ref()?);
         let changed = Vec::from_iter(states.filter(|(_, state)| !state.is_unchanged()).map(|(index, _)| index));
-        (changed.len() < self.baseline.len()).then_some(Difference { changed, pending: None })
+        (changed.len() < self.baseline.len()).then_some(BaselineDifference { changed, pending: None })
     }
 
-    /// See [`Difference::pending`].
+    /// See [`BaselineDifference::pending`].
     pub fn pending(&self) -> Option<Vec<u32>> {
         let edge_triggered = |(index, (entry, state)): (u32, (&Entry, &State))| match state {
             State::Unchanged { watch } if baseline::is_edge_triggered(entry.watch?.events) => Some((index, (*watch)?)),

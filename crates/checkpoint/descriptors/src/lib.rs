@@ -52,7 +52,7 @@ pub use epoll_info::EpollInfo;
 pub use fd_query::table_size;
 
 pub use dump::{Known, adjust_timer_clocks, blockers, dump_for};
-pub use dump::{dump, obstacles, required_files};
+pub use dump::{dump, obstacles};
 pub use incremental::Incremental;
 pub use kinds::events::advance;
 pub use kinds::hard_linked::{names as names_for_the_move, remove_names};

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::{Pid, libc};
 
-use crate::baseline::{Difference, Entry, is_edge_triggered};
+use crate::baseline::{Entry, is_edge_triggered};
 use crate::epoll_info::{self, EpollInfo};
 use crate::job::Job;
 use crate::kinds::{ScanContext, epoll};
@@ -68,9 +68,8 @@ pub struct Early {
     pub slots: FxHashMap<(u32, RawFd), ExternalKey>,
     /// Epoll instances, with their watches by fd.
     pub epolls: FxHashMap<(u32, RawFd), FxHashMap<RawFd, (u32, u64)>>,
-    /// The source's [baseline](crate::baseline), and how the final image relates to it.
+    /// The source's [baseline](crate::baseline).
     pub(crate) baseline: Vec<(Entry, Standing)>,
-    pub difference: Option<Difference>,
     /// The socket pairs for the remaining fds, by job PID.
     pub(crate) pairs: FxHashMap<u32, StubPair>,
 }

@@ -16,7 +16,7 @@
 //! | [`target`] | the target side: create stub processes, fill their memory, restore, run |
 //! | [`preflight`] | the source's [`Offer`] and the target's checks of it |
 //! | [`obstacles`] | reasons why a job can't migrate |
-//! | `image_extension` | the parts of an image that its public types have no fields for |
+//! | `stored` | the encoded form of an offer |
 //! | [`process`] | dump and restore of processes and threads |
 //! | [`throttle`] | slows down threads that dirty memory faster than it is copied |
 //! | [`files`] | paths that the job needs on the target, and its tmpfs mounts |
@@ -28,25 +28,25 @@
 //! thread that created it. No other code in the calling process may reap children with `waitpid(-1)`.
 
 pub mod files;
-mod image_extension;
 pub mod obstacles;
 mod pause_heap;
 pub mod preflight;
 pub mod process;
 pub mod source;
+mod stored;
 pub mod target;
 pub mod throttle;
 
 pub use checkpoint_descriptors::Preview;
 pub use checkpoint_memory::sink::{MemoryChunk, MemorySink, RoundStats};
-pub use checkpoint_model::clocks::ClockOffsets;
+pub use checkpoint_model::clocks::{ClockOffsets, Clocks};
 pub use checkpoint_model::error::{Error, Obstacle, Result};
 pub use checkpoint_model::exit_status::ExitStatus;
 pub use checkpoint_model::external::terminal::ExternalTerminal;
 pub use checkpoint_model::external::{External, ExternalKey, FdKind};
 pub use checkpoint_model::held_file::{HeldFile, Usage};
-pub use checkpoint_model::image::TreeImage;
 pub use checkpoint_model::image::layout::Layout;
+pub use checkpoint_model::image::{PREVIOUS_VERSION as PREVIOUS_IMAGE_VERSION, TreeImage, VERSION as IMAGE_VERSION};
 pub use checkpoint_model::obstacles::blocker::Blocker;
 pub use checkpoint_model::obstacles::cause::Cause;
 pub use checkpoint_model::obstacles::move_obstacle::MoveObstacle;

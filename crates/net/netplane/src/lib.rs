@@ -24,6 +24,7 @@
 //! | `port_forward` | connections from outside the job to its loopback |
 //! | `capture` | packet capture |
 //! | `image`, `freeze` | the state that a migration transfers, and the parameters for taking it |
+//! | `stored` | the encoded form of the image |
 //! | `queues` | pre-copy of queued data |
 //! | `load` | measures the connections for a prediction |
 //!
@@ -67,6 +68,7 @@ mod resolver;
 #[cfg(test)]
 mod samples;
 mod stack;
+mod stored;
 mod workers;
 
 pub use crate::observations::Observations;

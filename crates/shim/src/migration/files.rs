@@ -115,7 +115,6 @@ impl Files {
                 tracing::warn!(%error, "the extra round of file copying before the pause failed");
                 None
             });
-            // Daemons of earlier releases run one round and don't describe it.
             let (duration, sent_bytes) = round.unwrap_or((begun.elapsed(), 0));
             FileRound { ended: Instant::now(), duration, sent_bytes }
         })
@@ -144,7 +143,6 @@ impl Files {
                 if left(advanced).is_zero() {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
-                // Daemons of earlier releases reject this request.
                 if let Ok(bytes) = daemon::request_with_timeout(&control, &progress, left(advanced))
                     && carried.replace(bytes) != Some(bytes)
                 {
@@ -254,8 +252,7 @@ fn convert(files: Vec<checkpoint::HeldFile>) -> Vec<HeldFile> {
         Held::Socket => Usage::Socket,
         Held::Parent => Usage::Parent,
         Held::HardLink => Usage::HardLink,
-        // Treat any other usage as writing, which has the strictest requirements.
-        _ => Usage::Write,
+        Held::Write => Usage::Write,
     };
     files.into_iter().map(|file| HeldFile::new(file.path, usage(file.usage))).collect()
 }

@@ -29,7 +29,7 @@ impl Heartbeat {
         if source.is_shut_down()? {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the migration was aborted"));
         }
-        if source.features().heartbeats && self.latest.elapsed() >= INTERVAL {
+        if source.counterpart().is_shim() && self.latest.elapsed() >= INTERVAL {
             self.latest = Instant::now();
             source.send_pages(extension::HEARTBEAT, 0, &[])?;
             source.flush()?;

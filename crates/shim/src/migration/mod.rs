@@ -2,7 +2,7 @@
 //!
 //! * [`source`] and [`target`] perform the state machines' actions; [`mod@file`] replaces either side with a checkpoint
 //!   file.
-//! * [`connection`] frames the messages, [`features`] negotiates extensions, and [`liveness`] detects a dead target.
+//! * [`connection`] frames the messages, [`counterpart`] tells a shim from a file, and [`liveness`] detects a dead target.
 //! * On the source, [`files`] coordinates file copying, [`locks`] hands over file locks, and [`queued_packets`] passes
 //!   on the pause's packets.
 //! * On the target, [`sections`] assembles the image, and [`network`] rebuilds the job's network, with a
@@ -13,7 +13,7 @@
 //! All I/O is blocking: ptrace is bound to the thread, which has nothing else to do during a migration.
 
 mod connection;
-mod features;
+mod counterpart;
 pub mod file;
 pub mod files;
 mod heartbeat;

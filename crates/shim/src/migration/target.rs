@@ -146,7 +146,7 @@ fn take(
     back: Option<&LocalHome<'_>>,
 ) -> anyhow::Result<Job> {
     tracing::info!(from = source.name, "receiving the job");
-    let peer = Peer::new(stream.server(), Limits::default())?.with_features();
+    let peer = Peer::of_shim(stream.server())?;
     // From here on, every failure goes through the state machine, which reports it to the source.
     let (phase, event) = match Log::create(&shared.paths.output(), 0) {
         Ok(log) => {
@@ -497,7 +497,7 @@ impl Driver<'_> {
         loop {
             match self.phase {
                 Phase::Running(running) => {
-                    if self.peer.features().takes_packets {
+                    if self.peer.counterpart().is_shim() {
                         self.packets.deliver_rest(self.peer, running.network.plane.inlet());
                     }
                     return Ok(running.into_job(self.shared));
@@ -704,20 +704,11 @@ impl Driver<'_> {
 }
 
 impl Driver<'_> {
-    /// Before the offer is accepted, tells the source which files it must send, and which optional features to use.
+    /// Before the offer is accepted, tells the source which files it must send.
     fn request_files(&mut self, action: &Action) -> io::Result<()> {
         let (Action::Judge, Phase::Receiving(receiving)) = (action, &self.phase) else { return Ok(()) };
-        let tree = &receiving.processes.tree;
-        let wanted = Wanted {
-            files: tree.wanted_files().to_vec(),
-            takes_early_files: tree.expects_early_files(),
-            shares_memory: tree.expects_shared_memory(),
-        };
-        // A source of the first release doesn't know this message.
-        if wanted.files.is_empty() && !wanted.takes_early_files && !wanted.shares_memory {
-            return Ok(());
-        }
-        self.peer.send(&Message::Wanted(wanted))
+        let files = receiving.processes.tree.wanted_files().to_vec();
+        self.peer.send(&Message::Wanted(Wanted { files, takes_early_files: true, shares_memory: true }))
     }
 }
 

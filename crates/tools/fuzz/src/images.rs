@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use checkpoint::{Offer, PREVIOUS_IMAGE_VERSION, TreeImage};
 use netstack::{Config, Instant, Offload, Stack, StackImage};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -27,11 +28,24 @@ fn assert_round_trip<T: Serialize + DeserializeOwned>(value: &T) {
 }
 
 /// If the first byte is 0, decodes the remaining bytes as an image. Otherwise generates an image from them.
-fn image<T: Serialize + DeserializeOwned>(data: &[u8]) -> Option<T> {
+fn decode_or_generate<T: DeserializeOwned>(data: &[u8]) -> Option<T> {
     let (&how, rest) = data.split_first()?;
-    let value: T = if how == 0 { read(rest)? } else { generate::make(rest)? };
-    assert_round_trip(&value);
-    Some(value)
+    if how == 0 { read(rest) } else { generate::make(rest) }
+}
+
+fn image<T: Serialize + DeserializeOwned>(data: &[u8]) -> Option<T> {
+    decode_or_generate(data).inspect(assert_round_trip)
+}
+
+/// Also converts the image to the previous version and back, which may fail but must not panic.
+fn tree_image(data: &[u8]) -> Option<TreeImage> {
+    TreeImage::from_bytes(&image::<TreeImage>(data)?.into_bytes(PREVIOUS_IMAGE_VERSION).ok()?).ok()
+}
+
+/// The encoding has one identity per path, so only an offer that has been through it is sure to round-trip.
+fn offer(data: &[u8]) -> Option<Offer> {
+    let encoded = rmp_serde::to_vec_named(&decode_or_generate::<Offer>(data)?).expect("writing succeeds");
+    Offer::from_bytes(&encoded).ok().inspect(assert_round_trip)
 }
 
 fn run(image: StackImage, v6: bool, script: &[u8]) {
@@ -59,9 +73,9 @@ pub fn stack_image(data: &[u8]) {
 pub fn checkpoint_image(data: &[u8]) {
     let Some((&kind, rest)) = data.split_first() else { return };
     match kind % 4 {
-        0 => drop(image::<checkpoint::TreeImage>(rest)),
+        0 => drop(tree_image(rest)),
         1 => drop(image::<checkpoint::Layout>(rest)),
-        2 => drop(image::<checkpoint::Offer>(rest)),
+        2 => drop(offer(rest)),
         _ => drop(image::<checkpoint::Preview>(rest)),
     }
 }

@@ -15,7 +15,7 @@ use sys::inject::SyscallBatch;
 use sys::libc;
 
 use super::{Restorer, epolls};
-use crate::baseline::{self, Difference, Entry, Watch};
+use crate::baseline::{self, Entry, Watch};
 use crate::job::SyscallInjector;
 use crate::preview::{Early, Standing};
 
@@ -103,13 +103,13 @@ fn consume_events(
 
 /// Leaves only the sockets settled that can stay as they are, and adds the other omitted ones to the image.
 pub(super) fn reconcile(restorer: &mut Restorer, injector: &mut dyn SyscallInjector) -> Result<()> {
-    let Restorer { early: Early { slots, epolls, baseline, difference, pairs: _ }, image, kept_epolls, files, .. } =
-        restorer;
+    let Restorer { early: Early { slots, epolls, baseline, pairs: _ }, image, kept_epolls, files, .. } = restorer;
+    let difference = image.baseline.take();
     if baseline.is_empty() {
-        return difference.take().map_or(Ok(()), |_| Err(Error::Image("the pre-copied sockets are missing".into())));
+        return difference.map_or(Ok(()), |_| Err(Error::Image("the pre-copied sockets are missing".into())));
     }
     let (changed, pending) =
-        difference.take().map_or((None, None), |Difference { changed, pending }| (Some(changed), pending));
+        difference.map_or((None, None), |difference| (Some(difference.changed), difference.pending));
     let [changed, pending] = [changed, pending].map(|indexes| indexes.map(FxHashSet::from_iter));
     let may_contain = |set: &Option<FxHashSet<u32>>, index| set.as_ref().is_none_or(|set| set.contains(&index));
     let kept_epolls = FxHashSet::from_iter(kept_epolls.values().copied());

@@ -4,7 +4,9 @@
 //! status flags), and several open files may refer to one *object*, such as a pipe or a deleted file. Each level refers
 //! to the next by index, so anything shared on the source is also shared on the target.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::RawFd;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -43,27 +45,27 @@ pub struct TreeDescriptors {
     /// The files that the Unix sockets are bound to, by which a target on the same kernel recognizes them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub socket_files: Vec<SocketFileIdentity>,
+    /// Set if the tables omit the external sockets that are as they were during pre-copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub baseline: Option<BaselineDifference>,
+    /// Set in the checking mode, in which the target searches for lost wake-ups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub readiness: Option<UnannouncedReadiness>,
 }
 
-impl TreeDescriptors {
-    /// Whether this uses features that image version 5 can't represent.
-    pub(crate) fn needs_version_6(&self) -> bool {
-        let is_new = |kind: &Kind| match kind {
-            Kind::Removed(_) | Kind::EndedProcess | Kind::Queue(_) | Kind::Namespace(_) | Kind::Thread { .. } => true,
-            Kind::ExitedPidfd(_) | Kind::ExitedProcFile(_) => true,
-            Kind::Inotify { watches } => watches.iter().any(|watch| watch.file.is_some()),
-            Kind::Socket(socket) => socket.ring.is_some(),
-            Kind::Path(path) => path.is_made_for_the_move || path.locks.iter().any(|lock| lock.lease),
-            _ => false,
-        };
-        !self.removed.is_empty()
-            || !self.queues.is_empty()
-            || self.files.iter().any(|file| is_new(&file.kind))
-            || self.sockets.iter().flat_map(|socket| &socket.unaccepted).any(|waiting| !waiting.queue.is_empty())
-            || self.pipes.iter().any(|pipe| pipe.removed)
-            || self.sockets.iter().flat_map(|socket| &socket.queue).any(|message| !message.files.is_empty())
-    }
+/// How an image relates to the *baseline*, the list of external sockets that was sent during pre-copy. Both lists hold
+/// ascending indexes into it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BaselineDifference {
+    /// The entries that are no longer valid. The image omits all others.
+    pub changed: Vec<u32>,
+    /// The edge-triggered watches that have an event pending; `None` if that is unknown.
+    pub pending: Option<Vec<u32>>,
 }
+
+/// The poll events of sockets that no pending epoll event announces, by job PID, the epoll instance's fd and the
+/// socket's fd.
+pub type UnannouncedReadiness = BTreeMap<(u32, RawFd, RawFd), i16>;
 
 /// A descriptor table.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -190,7 +192,7 @@ pub enum Kind {
     Terminal(TerminalFile),
     /// An unlinked directory or special file.
     Removed(RemovedFile),
-    /// A pidfd of a process that has been reaped, as older releases wrote it.
+    /// A pidfd of a process that has been reaped, in a checkpoint file without [`Kind::ExitedPidfd`].
     EndedProcess,
     /// A POSIX message queue: index in [`TreeDescriptors::queues`].
     Queue(u32),

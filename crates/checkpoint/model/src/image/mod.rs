@@ -1,16 +1,54 @@
-//! The serialized form of a process tree.
+//! The image of a process tree: all its state except the contents of its memory and its TCP sockets.
 //!
-//! Nothing here refers to a live resource. Times are durations or readings of the job's own clocks, so that they keep
-//! their meaning on another machine.
+//! ```text
+//! TreeImage
+//! +- version, clocks, main process, last PID
+//! +- layout              the mappings of each process, shared memory, nested mount, PID and user namespaces
+//! +- processes[]         parents first
+//! |  +- Zombie           its wait status
+//! |  +- LiveProcess      signal actions, timers, limits, directories
+//! |     +- threads[]     registers, credentials, scheduling; indexes into `filters`
+//! +- descriptors
+//! |  +- tables[]         fd -> index into `files`
+//! |  +- files[]          flags, offset -> index into one of the lists below, or the key of an external socket
+//! |  +- pipes[], contents[], sockets[], terminals[], queues[], removed[]
+//! +- filters[], programs[], namespaces[]    shared by the processes, which refer to them by index
+//! +- host, sysctls, network, system_v       the state of the job's own namespaces
+//! +- shm, tmpfs[], memory_files[]           the files in memory
+//! ```
+//!
+//! [`codec`] encodes it by the names of its fields and variants, which are therefore part of the format. Nothing here
+//! refers to a live resource. Times are durations or readings of the job's own clocks, so that they keep their meaning
+//! on another machine.
+//!
+//! # Versions
+//!
+//! A reader skips the fields that it doesn't know. The version must rise whenever that would lose state.
+//!
+//! | Version | Added |
+//! | --- | --- |
+//! | 1 to 5 | The first release's images, which are all read alike |
+//! | 6 | Nested namespaces, unlinked directories, message queues, fds in flight, leases, packet rings, protection keys |
+//! | 7 | Connections to the node's loggers, tmpfs mounts, mapped files that are copied until the restore |
+//! | 8 | AppArmor labels, semaphore adjustments, and the omission of pre-copied threads and sockets |
+//! | 9 | Fields for the additions of version 8, which encodes them as a sysctl |
+//!
+//! Every version is read, because checkpoint files last. [`VERSION`] is written for a shim that announces it, and
+//! [`PREVIOUS_VERSION`] for any other shim and for a checkpoint file, which a node of the previous release may restore.
+//! The module `stored` converts in both directions.
 
 pub mod descriptors;
 pub mod layout;
 pub mod namespaces;
+mod stored;
 pub mod sysv;
 pub mod terminals;
 pub mod thread_settings;
 pub mod tmpfs;
 
+use std::collections::BTreeMap;
+
+use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::net::netlink::Entry;
@@ -22,31 +60,20 @@ use crate::error::{Error, Result};
 use crate::exit_status::{ExitStatus, Root};
 use crate::image::descriptors::{ContentImage, MessageQueue, TreeDescriptors};
 use crate::image::layout::Layout;
-use crate::image::sysv::SystemV;
+use crate::image::sysv::{SemaphoreAdjustment, SystemV};
 use crate::image::terminals::Controlling;
 use crate::image::thread_settings::ThreadSettings;
 use crate::image::tmpfs::TmpfsImage;
 
-/// The highest version of [`TreeImage`] that can be restored.
-pub const VERSION: u32 = 8;
-/// The version of an offer with security labels, or an image with an `image_extension`, which earlier releases drop.
-pub const VERSION_EXTENDED: u32 = 8;
-/// The version of an offer whose files keep being copied until the restore. Earlier releases would map them too soon.
-pub const VERSION_COPIED_FILES: u32 = 7;
-/// The version of an offer or image with a connection to a logger, or with a tmpfs. Earlier releases would drop them.
-pub const VERSION_SEVENTH: u32 = 7;
-/// The highest version that the second release reads.
-pub const VERSION_SIXTH: u32 = 6;
-/// The version of an image that uses no later feature, which nodes of the first release can read.
-pub const VERSION_PLAIN: u32 = 5;
-/// The lowest version that can be restored. The first release wrote versions 1 to 5, depending on the features used;
-/// all of them are read the same way.
-pub const VERSION_FIRST: u32 = 1;
+/// The version that the types in this module describe.
+pub const VERSION: u32 = 9;
+/// The newest version that the previous release reads.
+pub const PREVIOUS_VERSION: u32 = 8;
 
 /// The image of a job's process tree.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TreeImage {
-    /// Between [`VERSION_FIRST`] and [`VERSION`].
+    /// Always [`VERSION`], except in the encoded form.
     pub version: u32,
     /// The job's clocks when the dump was complete.
     pub clocks: Clocks,
@@ -74,10 +101,9 @@ pub struct TreeImage {
     /// The job's host and domain names.
     #[serde(default)]
     pub host: Option<HostNames>,
-    /// Namespaced sysctls that differ from their defaults: path below `/proc/sys`, and value. An entry whose name
-    /// begins with `@` holds other state, which only this crate interprets.
-    #[serde(default)]
-    pub settings: Vec<(String, ByteBuf)>,
+    /// Namespaced sysctls that differ from their defaults: path below `/proc/sys`, and value.
+    #[serde(default, rename = "settings")]
+    pub sysctls: Vec<(String, ByteBuf)>,
     /// Addresses, routes and routing rules of the job's network namespace.
     #[serde(default)]
     pub network: Vec<Entry>,
@@ -141,50 +167,35 @@ pub struct HostNames {
 }
 
 impl TreeImage {
-    /// Serializes the image in the packed format of [`codec`].
-    ///
-    /// # Errors
-    /// A value can't be represented in that format.
-    pub fn to_bytes(&self) -> std::result::Result<Vec<u8>, codec::Error> {
-        codec::to_vec(self)
+    /// Encodes the image for a reader that supports the versions up to `readable`.
+    pub fn into_bytes(mut self, readable: u32) -> std::result::Result<Vec<u8>, codec::Error> {
+        if readable < VERSION {
+            stored::downgrade(&mut self)?;
+        }
+        codec::to_vec(&self)
     }
 
-    /// Deserializes the output of [`TreeImage::to_bytes`].
-    ///
-    /// # Errors
-    /// The bytes aren't a valid image.
+    /// Decodes an image of any version up to [`VERSION`].
     pub fn from_bytes(bytes: &[u8]) -> std::result::Result<Self, codec::Error> {
-        codec::from_slice(bytes)
+        let mut image: TreeImage = codec::from_slice(bytes)?;
+        match image.version {
+            VERSION => {}
+            1..VERSION => stored::upgrade(&mut image)?,
+            version => {
+                return Err(codec::Error::custom(format!(
+                    "it has version {version}, this release reads 1 to {VERSION}: run the same release on both nodes"
+                )));
+            }
+        }
+        Ok(image)
     }
-}
 
-impl TreeImage {
-    /// The lowest version that supports every feature used by this image.
-    pub fn version_needed(&self) -> u32 {
-        if self.settings.iter().any(|(name, _)| name == EXTENSION) {
-            return VERSION_EXTENDED;
-        }
-        if !self.descriptors.loggers.is_empty() || !self.tmpfs.is_empty() {
-            return VERSION_SEVENTH;
-        }
-        let alive = self.processes.iter().filter_map(|process| match &process.state {
-            ProcessState::Alive(live) => Some(live),
+    /// The processes that haven't exited, with their PIDs.
+    pub fn living_mut(&mut self) -> impl Iterator<Item = (u32, &mut LiveProcess)> {
+        self.processes.iter_mut().filter_map(|image| match &mut image.state {
+            ProcessState::Alive(live) => Some((image.process, &mut **live)),
             ProcessState::Zombie { .. } => None,
-        });
-        let is_new = |live: &LiveProcess| {
-            live.working_directory.is_some()
-                || live.program_content.is_some()
-                || live.first_thread_ended
-                || live.protection_keys != 0
-                || live.posix_timers.iter().any(|timer| timer.expired > 0)
-                || live.threads.iter().any(|thread| thread.places.is_some() || thread.dispatch.is_some())
-                || !live.segments.is_empty()
-        };
-        let needs_all = !self.namespaces.is_empty()
-            || !self.layout.namespaces.is_empty()
-            || self.descriptors.needs_version_6()
-            || alive.into_iter().any(|live| is_new(live));
-        if needs_all { VERSION_SIXTH } else { VERSION_PLAIN }
+        })
     }
 
     /// The PID of the job's main process, or its exit status.
@@ -232,7 +243,7 @@ pub enum ProcessState {
 }
 
 /// The state of a process that hasn't exited.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LiveProcess {
     /// The kernel's record of segment boundaries and the auxiliary vector.
     pub memory: MemoryFields,
@@ -303,6 +314,15 @@ pub struct LiveProcess {
     /// Its namespaces that differ from the job's, as indexes into [`TreeImage::namespaces`].
     #[serde(default)]
     pub namespaces: Vec<u32>,
+    /// The AppArmor labels of its confined threads, by TID. This includes the unchanged threads.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub apparmor_labels: BTreeMap<u32, String>,
+    /// Its semaphore adjustments that aren't zero.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub semaphore_adjustments: Vec<SemaphoreAdjustment>,
+    /// The TIDs that [`LiveProcess::threads`] omits, because their [`EarlyThreadImages`] are still valid.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unchanged_threads: Vec<u32>,
 }
 
 /// A working directory whose path isn't UTF-8, or that was removed.
@@ -556,5 +576,3 @@ pub struct Scheduling {
     /// Its CPU affinity; `None` if it may run on all CPUs.
     pub affinity: Option<Vec<u32>>,
 }
-
-pub const EXTENSION: &str = "@extension";

@@ -74,3 +74,14 @@ pub struct Queue {
     /// Type and content of each message, the oldest first.
     pub messages: Vec<(i64, ByteBuf)>,
 }
+
+/// The amount that the exit of a process adds to a semaphore (`SEM_UNDO`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SemaphoreAdjustment {
+    /// The ID of the semaphore's set, and its index there.
+    pub set: i32,
+    pub index: u16,
+    /// The semaphore's value.
+    pub value: i16,
+    pub amount: i16,
+}

@@ -6,11 +6,9 @@
 //! | `hard_links` | finds another hard link to an unlinked file |
 //! | `fingerprint` | hashes that distinguish files of equal name and size |
 //! | `requirements` | derives the files that the offer requires from the files that the job uses |
-//! | `file_details` | optional fields of the offer that describe files |
 //! | `deleted` | creates files without a name |
 
 pub mod deleted;
-pub mod file_details;
 pub mod fingerprint;
 pub mod hard_links;
 pub mod node_paths;

@@ -28,7 +28,7 @@ pub struct Library {
 
 /// Libraries, each with the addresses of its code. A forked process has the same addresses and knows the same numbers,
 /// and a new program has others.
-pub(crate) type Loaded = Vec<(Library, BTreeSet<u64>)>;
+pub type Loaded = Vec<(Library, BTreeSet<u64>)>;
 
 /// The libraries with which a job has arrived.
 #[derive(Clone, Debug, Default)]

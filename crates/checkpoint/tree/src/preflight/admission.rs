@@ -15,12 +15,11 @@ use checkpoint_memory::vdso;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::image::VERSION;
 use checkpoint_model::image::layout::{Backing, Layout, ObjectKind};
-use checkpoint_sandbox::files::file_details::{self, Identity, OfferedFile, Role, Storage, modified_ns};
 use checkpoint_sandbox::files::fingerprint;
 use checkpoint_sandbox::files::hard_links::below_root;
+use checkpoint_sandbox::files::requirements::{self, FileIdentity, OfferedFile, Role, Storage, modified_ns};
 use checkpoint_sandbox::sandbox::Sandbox;
 use checkpoint_sandbox::view::SandboxView;
-use serde_bytes::ByteBuf;
 use sys::Pid;
 
 use crate::preflight::machine::{self, Machine};
@@ -41,7 +40,7 @@ impl Offer {
     /// The job's sysctls that would keep their defaults on this machine, each with its value and the cause.
     pub fn rejected_sysctls(&self) -> Vec<String> {
         // A machine that can't create namespaces refuses the job later.
-        self.file_details.settings.rejected().unwrap_or_default()
+        self.settings.rejected().unwrap_or_default()
     }
 
     /// Why [`crate::Target::create`] refuses this offer in this sandbox.
@@ -55,7 +54,6 @@ pub(crate) fn check(inside: &SandboxView, offer: &Offer) -> Result<MappedFiles> 
     let Verdict { mismatches, mapped } = evaluate(offer, inside.init, inside.chooses_timer_ids);
     let Some(first) = mismatches.first() else { return Ok(mapped) };
     Err(Error::Refused(match (first, first.remedy()) {
-        // This error is about the local machine, and callers of earlier releases know it by these words.
         (Mismatch::ImageVersion { .. }, _) => format!("{first}: upgrade migd here"),
         (_, Some(remedy)) => format!("{first}; {remedy}"),
         (_, None) => first.to_string(),
@@ -114,16 +112,20 @@ fn evaluate(offer: &Offer, root: Pid, chooses_timer_ids: bool) -> Verdict {
             verdict.mismatches.push(Mismatch::MissingProgram { path: program.clone(), error: error.to_string() });
         }
     }
-    let source_boot = &offer.file_details.boot_id;
-    let is_same_kernel = source_boot.is_some() && *source_boot == file_details::boot_id();
-    let recorded: HashSet<_> = offer.file_details.recorded_shared().into_iter().map(|file| &file.path).collect();
-    for (file, stopped_ns) in offered(offer) {
+    let source_boot = &offer.boot_id;
+    let is_same_kernel = source_boot.is_some() && *source_boot == requirements::boot_id();
+    let recorded: HashSet<_> = offer.recorded_shared().into_iter().map(|file| &file.path).collect();
+    let stopped_ns = offer.stopped_ns;
+    for file in &offer.files {
         let is_shared_mapping = file.role == Role::MappedShared;
         let is_recorded = is_shared_mapping && stopped_ns.is_some() && recorded.contains(&file.path);
         let can_be_sent = file.role == Role::Mapped || is_recorded || is_shared_mapping && stopped_ns.is_none();
-        match (Comparison { file: &file, is_same_kernel, stopped_ns }).mismatch(root) {
+        match (Comparison { file, is_same_kernel, stopped_ns }).mismatch(root) {
             None if is_recorded => {
-                verdict.mapped.in_place.extend(file.identity.map(|identity| (file.path.into_vec(), identity.inode)));
+                verdict
+                    .mapped
+                    .in_place
+                    .extend(file.identity.as_ref().map(|identity| (file.path.to_vec(), identity.inode)));
             }
             Some(mismatch) if can_be_sent => {
                 tracing::debug!(%mismatch, "the content of a mapped file is transferred");
@@ -137,9 +139,9 @@ fn evaluate(offer: &Offer, root: Pid, chooses_timer_ids: bool) -> Verdict {
 }
 
 fn machine_mismatches(offer: &Offer, chooses_timer_ids: bool) -> Vec<Mismatch> {
-    let (own, source) = (Machine::own(), offer.machine());
+    let (own, source) = (Machine::own(), &offer.machine);
     let mut mismatches = Vec::new();
-    let (features, state) = (own.missing_features(&source), own.missing_state(&source));
+    let (features, state) = (own.missing_features(source), own.missing_state(source));
     if !features.is_empty() {
         mismatches.push(Mismatch::CpuFeatures { missing: features });
     } else if state != 0 {
@@ -152,40 +154,17 @@ fn machine_mismatches(offer: &Offer, chooses_timer_ids: bool) -> Vec<Mismatch> {
     if offer.page_bytes != 4096 {
         mismatches.push(Mismatch::PageSize { page_bytes: offer.page_bytes });
     }
-    // A source of the first release doesn't send its vdso.
-    if offer.vdso != own.vdso && vdso::proxy_for(&offer.vdso_image).is_none() {
-        mismatches.push(Mismatch::Vdso { source_kernel: source.kernel, target_kernel: own.kernel.clone() });
+    if source.vdso != own.vdso && vdso::proxy_for(&offer.vdso_image).is_none() {
+        mismatches.push(Mismatch::Vdso { source_kernel: source.kernel.clone(), target_kernel: own.kernel.clone() });
     }
     if !chooses_timer_ids && offer.timer_ids > TIMER_IDS_MAX {
         mismatches.push(Mismatch::TimerId { id: offer.timer_ids - 1, kernel: own.kernel });
     }
-    if let Some(labels) = &offer.file_details.labels {
+    if let Some(labels) = &offer.labels {
         mismatches.extend(labels.missing_profiles().cloned().map(|label| Mismatch::ApparmorProfile { label }));
         mismatches.extend(labels.missing_context().cloned().map(|context| Mismatch::SelinuxContext { context }));
     }
     mismatches
-}
-
-/// All files of an offer in one form, each with the time at which the job stopped if this is a checkpoint.
-fn offered(offer: &Offer) -> Vec<(OfferedFile, Option<i64>)> {
-    let details = &offer.file_details;
-    let identity = |path: &String| details.identities.get(path).cloned();
-    let mut all = Vec::new();
-    for file in &offer.files {
-        let role = if file.can_travel { Role::Mapped } else { Role::Read };
-        let (path, identity) = (ByteBuf::from(file.path.as_str()), identity(&file.path));
-        let (size, modified_ns, content) = (file.size, file.modified_ns, file.content);
-        all.push((OfferedFile { path, role, size, modified_ns, content, identity }, details.stopped_ns));
-    }
-    for file in &offer.written {
-        let role = if file.is_log { Role::Log } else { Role::Written };
-        let bare = Identity { inode: file.inode, device: None, born_ns: None, storage: Storage::Unknown, sample: 0 };
-        let (path, identity) = (ByteBuf::from(file.path.as_str()), identity(&file.path).or(Some(bare)));
-        let (size, modified_ns, stopped_ns) = (file.size, file.modified_ns, file.stopped_ns.or(details.stopped_ns));
-        all.push((OfferedFile { path, role, size, modified_ns, content: 0, identity }, stopped_ns));
-    }
-    all.extend(details.others.iter().map(|file| (file.clone(), details.stopped_ns)));
-    all
 }
 
 /// Compares an offered file with the target's.
@@ -213,7 +192,7 @@ impl Comparison<'_> {
         let file = self.file;
         let full = below_root(root, Path::new(OsStr::from_bytes(&file.path)));
         let path = String::from_utf8_lossy(&file.path).into_owned();
-        let (found, identity) = match file_details::examine(&full) {
+        let (found, identity) = match requirements::examine(&full) {
             Ok(examined) => examined,
             Err(_) if file.role == Role::HardLink => return Some(Mismatch::HardLink { directory: path }),
             Err(error) => {
@@ -253,7 +232,7 @@ impl Comparison<'_> {
         }
     }
 
-    fn relation(&self, target: &Identity) -> Relation {
+    fn relation(&self, target: &FileIdentity) -> Relation {
         let Some(source) = &self.file.identity else { return Relation::Differing };
         let birth_times_differ = source.born_ns.zip(target.born_ns).is_some_and(|(one, other)| one != other);
         let is_matching = source.inode == target.inode && !birth_times_differ;
@@ -304,12 +283,18 @@ impl Comparison<'_> {
 
 #[cfg(test)]
 mod tests {
+    use serde_bytes::ByteBuf;
+
     use super::*;
 
     /// Whether a written file is accepted after `change` has altered its description.
-    fn accepts(is_same_kernel: bool, is_checkpoint: bool, change: impl Fn(&mut OfferedFile, &mut Identity)) -> bool {
+    fn accepts(
+        is_same_kernel: bool,
+        is_checkpoint: bool,
+        change: impl Fn(&mut OfferedFile, &mut FileIdentity),
+    ) -> bool {
         let own = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
-        let (found, mut identity) = file_details::examine(own.path()).unwrap();
+        let (found, mut identity) = requirements::examine(own.path()).unwrap();
         let mut file = OfferedFile {
             path: ByteBuf::from(own.path().as_os_str().as_bytes()),
             role: Role::Written,
@@ -324,8 +309,8 @@ mod tests {
         Comparison { file: &file, is_same_kernel, stopped_ns }.mismatch(Pid::this()).is_none()
     }
 
-    fn released(identity: &mut Identity) {
-        *identity = Identity { device: None, born_ns: None, storage: Storage::Unknown, ..identity.clone() };
+    fn keep_only_inode(identity: &mut FileIdentity) {
+        *identity = FileIdentity { device: None, born_ns: None, storage: Storage::Unknown, ..identity.clone() };
     }
 
     #[test]
@@ -337,11 +322,11 @@ mod tests {
     }
 
     #[test]
-    fn an_offer_of_an_older_release_is_checked_by_timestamps() {
+    fn a_file_with_only_an_inode_number_is_checked_by_timestamps() {
         for is_checkpoint in [false, true] {
             let with_time = |later_ns: i64| {
                 accepts(false, is_checkpoint, |file, identity| {
-                    released(identity);
+                    keep_only_inode(identity);
                     file.modified_ns += later_ns;
                 })
             };

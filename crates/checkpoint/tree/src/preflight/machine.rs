@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use sys::proc::{Proc, Stat, Task};
 
 /// The properties of a node that running programs depend on.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// Release of its kernel, for messages.
     pub kernel: String,

@@ -7,15 +7,14 @@ use std::os::unix::ffi::OsStrExt;
 use checkpoint_descriptors::NodeConnections;
 use checkpoint_descriptors::job::{Job, Process};
 use checkpoint_memory::vdso::{self, VdsoRanges};
-use checkpoint_model::clocks::Clocks;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::external::External;
-use checkpoint_model::image::VERSION_SIXTH;
+use checkpoint_model::image::PREVIOUS_VERSION;
 use checkpoint_model::job::{INIT, TrackedProcess};
 use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::{Cause, SharedResource};
 use checkpoint_sandbox::enter::KINDS;
-use checkpoint_sandbox::files::file_details::FileDetails;
+use checkpoint_sandbox::files::requirements;
 use checkpoint_sandbox::namespaces::files;
 use checkpoint_sandbox::namespaces::network::{self, JOB_INTERFACES};
 use checkpoint_sandbox::namespaces::scan::{self, Scanner};
@@ -249,30 +248,20 @@ pub(crate) fn offer(inside: &SandboxView, processes: &[TrackedProcess]) -> Resul
     }
     let page = 4096;
     debug_assert_eq!(libc::_SC_PAGESIZE, 30);
-    let Machine { kernel, vdso, cpu_features, hidden_cpu_features, xstate_features } = Machine::own();
-    let has = |name: &str| cpu_features.iter().any(|feature| feature == name);
+    let own = Machine::own();
+    let has = |name: &str| own.cpu_features.iter().any(|feature| feature == name);
     Ok(Offer {
+        image_version: PREVIOUS_VERSION,
         has_fixed_xsave_room: has("xsave") && !has("xsavec"),
-        avx512_users,
-        has_early_files: true,
-        shares_memory: true,
-        image_version: VERSION_SIXTH,
-        tmpfs: Vec::new(),
-        kernel,
-        cpu_features,
-        hidden_cpu_features,
-        xstate_features,
+        machine: Machine { vdso: if has_proxy { 0 } else { own.vdso }, ..own },
+        boot_id: requirements::boot_id(),
         page_bytes: page,
-        vdso: if has_proxy { 0 } else { vdso },
+        vdso_image: vdso::own().to_vec(),
+        xstate_components: sys::process::xstate_components(),
+        avx512_users,
         memory_bytes: summaries.iter().map(|summary| summary.memory_bytes).sum(),
         processes: summaries,
-        files: Vec::new(),
-        written: Vec::new(),
-        file_details: FileDetails::default(),
-        clocks: Clocks::default(),
         timer_ids,
-        vdso_image: vdso::own().to_vec(),
-        programs: Vec::new(),
-        xstate_components: sys::process::xstate_components(),
+        ..Offer::default()
     })
 }

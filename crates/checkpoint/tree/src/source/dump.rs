@@ -29,7 +29,6 @@ use sys::proc::Task;
 
 use super::frozen::{SourceInjector, install_regions, query_all};
 use super::{Source, WithCloneAttributes};
-use crate::image_extension::Extension;
 use crate::process::dump::{self, Reader};
 use crate::process::state::seccomp::Filters;
 use crate::process::state::{posix_timers, semaphore_undo};
@@ -157,7 +156,7 @@ impl Source {
         checkpoint_descriptors::adjust_timer_clocks(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
 
         self.names = checkpoint_descriptors::names_for_the_move(&descriptors);
-        let (host, mut settings, network) = match settings.recv() {
+        let (host, sysctls, network) = match settings.recv() {
             Ok(settings) => settings?,
             Err(_) => return Err(Error::Image("the thread that reads namespace settings panicked".into())),
         };
@@ -188,7 +187,7 @@ impl Source {
         let expired = queried.iter().map(|(process, queried)| (*process, queried.expired_timers()));
         self.timers.extend(expired.filter(|(_, timers)| !timers.is_empty()));
         let mut images = Vec::new();
-        let (mut last_pid, mut unchanged_threads) = (1, BTreeMap::new());
+        let mut last_pid = 1;
         for process in self.inside.processes()? {
             self.deadline.check()?;
             let image = match by_pid.get_mut(&process) {
@@ -209,7 +208,7 @@ impl Source {
                         tracing::info!(process, unchanged = dumped.unchanged.len(), "sleeping threads were skipped");
                         live.threads.extend(dumped.changed);
                         last_pid = dumped.unchanged.iter().copied().fold(last_pid, u32::max);
-                        unchanged_threads.insert(process, dumped.unchanged);
+                        live.unchanged_threads = dumped.unchanged;
                     }
                     image
                 }
@@ -240,15 +239,17 @@ impl Source {
         } = context;
         record_stop_notifications(&mut images, &layout.namespaces, &mut SourceInjector(&mut by_pid))?;
         check_terminals(&images, &descriptors)?;
-        let profiles = Labels::read(&self.inside.proc, by_pid.keys().copied())?.profiles;
-        let mut adjustments = Vec::new();
-        for (image, pid) in images.iter().filter_map(|image| Some((image, pid_of(image.process)?))) {
+        let mut profiles = Labels::read(&self.inside.proc, by_pid.keys().copied())?.profiles;
+        for ProcessImage { process, state, .. } in &mut images {
+            let ProcessState::Alive(live) = state else { continue };
+            live.apparmor_labels = profiles.remove(process).unwrap_or_default();
+            let Some(pid) = pid_of(*process) else { continue };
             self.deadline.check()?;
             let (pids, sets) = ((pid, self.inside.init), (&system_v, namespaces.as_slice()));
-            adjustments.extend(semaphore_undo::dump(image, pids, sets, &mut SourceInjector(&mut by_pid))?);
+            live.semaphore_adjustments =
+                semaphore_undo::dump((*process, live), pids, sets, &mut SourceInjector(&mut by_pid))?;
         }
-        let sockets = self.incremental.as_ref().and_then(Incremental::difference);
-        Extension { profiles, adjustments, unchanged_threads, sockets, readiness: None }.store(&mut settings)?;
+        descriptors.baseline = self.incremental.as_ref().and_then(Incremental::difference);
         view::sort_parents_first(&mut images, |image| (image.process, image.parent));
         // Queried last: a main process that init hasn't reaped by now is certain to be in `images`.
         let (root, root_exit) = match self.control.first()? {
@@ -259,7 +260,7 @@ impl Source {
         self.unaccepted.take(&mut descriptors, &job)?;
         // The clocks are read last: time that is counted twice makes a timer fire late, which is allowed, but never
         // early.
-        let mut image = TreeImage {
+        let image = TreeImage {
             version: VERSION,
             clocks: self.inside.clocks(),
             root,
@@ -273,14 +274,13 @@ impl Source {
             filters,
             programs,
             host: Some(host),
-            settings,
+            sysctls,
             network,
             namespaces,
             memory_files,
             tmpfs,
         };
         self.clocks = image.clocks;
-        image.version = image.version_needed();
         self.note_locks(&image)?;
         Ok(image)
     }

@@ -10,21 +10,20 @@ use checkpoint_descriptors::job::Process;
 use checkpoint_memory::FileMapping;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::held_file::{HeldFile, Usage};
+use checkpoint_model::image::TreeImage;
 use checkpoint_model::image::layout::MappedFile;
-use checkpoint_model::image::{TreeImage, VERSION_COPIED_FILES};
 use checkpoint_model::job::{INIT, TrackedProcess};
 use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::{Cause, UnsupportedMemory};
-use checkpoint_sandbox::files::file_details::Settled;
 use checkpoint_sandbox::files::hard_links::LinkFinder;
 use checkpoint_sandbox::files::node_paths::NodePaths;
-use checkpoint_sandbox::files::requirements::Requirements;
+use checkpoint_sandbox::files::requirements;
 use serde_bytes::ByteBuf;
 use sys::Pid;
 
 use super::Source;
 use crate::files::inventory::{self, Inventory};
-use crate::preflight::offer::Offer;
+use crate::preflight::offer::{Offer, Settled};
 
 type IsSettled = Box<dyn Fn(&Path) -> bool + Send>;
 
@@ -172,10 +171,9 @@ impl Source {
         let mapped: HashSet<&Path> = inventory.mapped.iter().map(|(_, path)| path.as_path()).collect();
         let is_only_program =
             |file: &HeldFile| matches!(file.usage, Usage::Mapped { .. }) && !mapped.contains(file.path.as_path());
-        let required = Requirements::of(self.inside.init, &inventory.files, |file| {
+        offer.files = requirements::offered_files(self.inside.init, &inventory.files, |file| {
             files.is_checked(file) && !is_only_program(file)
         });
-        (offer.files, offer.written, offer.file_details) = (required.files, required.written, required.details);
 
         let programs = inventory.programs.iter().filter(|path| !files.is_settled(path) || files.sent.contains(*path));
         offer.programs = programs.map(|path| path.to_string_lossy().into_owned()).collect();
@@ -185,10 +183,7 @@ impl Source {
             let copied = files.copied.iter().map(|path| ByteBuf::from(path.as_os_str().as_bytes())).collect();
             let stable = inventory.mapped.iter().filter(|(_, path)| !files.is_copied(path));
             let stable = stable.map(|(file, _)| file.clone()).collect();
-            offer.file_details.settled = Some(Settled { copied, stable });
-        }
-        if !files.copied.is_empty() {
-            offer.image_version = offer.image_version.max(VERSION_COPIED_FILES);
+            offer.settled = Some(Settled { copied, stable });
         }
         let identified = inventory.files.iter().filter(|file| file.usage == Usage::Mapped { is_identified: true });
         files.identified = identified.map(|file| file.path.clone()).collect();

@@ -3,14 +3,13 @@
 
 use checkpoint_descriptors::Preview;
 use checkpoint_descriptors::job::Process;
-use checkpoint_descriptors::readiness::Unannounced;
+use checkpoint_descriptors::readiness;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::image::TreeImage;
 use checkpoint_sandbox::freeze;
 use checkpoint_sandbox::view::SandboxView;
 
 use super::Source;
-use crate::image_extension::Extension;
 use crate::process::dump::IdleProcesses;
 use crate::process::restore::signal_actions::EarlyActions;
 use crate::process::sleepers::Sleepers;
@@ -92,14 +91,13 @@ impl Source {
     /// each. Call it only after the external sockets' state has been taken, because that may raise events.
     pub fn add_pending_events(&self, image: &mut TreeImage) -> Result<()> {
         let Some(incremental) = &self.incremental else { return Ok(()) };
-        let mut extension = Extension::take(&mut image.settings)?;
-        if let Some(sockets) = &mut extension.sockets {
-            sockets.pending = incremental.pending();
+        if let Some(baseline) = &mut image.descriptors.baseline {
+            baseline.pending = incremental.pending();
         }
         if self.verifies {
-            extension.readiness = Some(Unannounced::read(&living(&self.inside)?)?);
+            image.descriptors.readiness = Some(readiness::read(&living(&self.inside)?)?);
         }
-        extension.store(&mut image.settings)
+        Ok(())
     }
 
     /// Makes the pause also dump the state that it regards as unchanged, and fail if that differs.

@@ -32,9 +32,9 @@ use checkpoint_model::clocks::Clocks;
 use checkpoint_model::deadline::Deadline;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::external::External;
+use checkpoint_model::image::PosixTimer;
 use checkpoint_model::image::layout::{Layout, Zombie};
 use checkpoint_model::image::namespaces::Namespaces;
-use checkpoint_model::image::{PosixTimer, VERSION_EXTENDED, VERSION_SEVENTH};
 use checkpoint_model::job::TrackedProcess;
 use checkpoint_model::obstacles::blocker::{self, Blocker};
 use checkpoint_model::obstacles::move_obstacle::MoveObstacle;
@@ -316,23 +316,16 @@ impl Source {
             self.tracker.keep(kind, file).map_err(|error| Error::system("inspecting a large file", error))?;
         }
         crate::preflight::tmpfs::offer(&self.tmpfs, &mut offer)?;
-        if self.connections.has_logger() || !offer.tmpfs.is_empty() {
-            offer.image_version = offer.image_version.max(VERSION_SEVENTH);
-        }
         let labels = Labels::read(&self.inside.proc, processes.iter().map(|next| next.process))?;
-        offer.file_details.libraries = self.inside.libraries.current(processes.iter().map(|next| next.pid));
-        offer.file_details.settings = self.settings.offer(self.inside.init)?;
-        offer.file_details.labels = labels.required();
-        if offer.file_details.labels.is_some() {
-            offer.image_version = offer.image_version.max(VERSION_EXTENDED);
-        }
+        offer.libraries = self.inside.libraries.current(processes.iter().map(|next| next.pid));
+        offer.settings = self.settings.offer(self.inside.init)?;
+        offer.labels = labels.required();
         // Read last: the target's clocks would otherwise lag by the time spent reading files.
         offer.clocks = self.inside.clocks();
         Ok(offer)
     }
 
-    /// Sends copy-on-write pages shared since a fork only once. Call it before the first round, and only if the target
-    /// requests it.
+    /// Sends copy-on-write pages shared since a fork only once. Call it before the first round.
     pub fn share_memory(&mut self) {
         self.tracker.copy_parents();
     }

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use checkpoint_descriptors::job::{Job, Process};
-use checkpoint_descriptors::readiness::Unannounced;
+use checkpoint_descriptors::readiness;
 use checkpoint_descriptors::{Early, Preview, Restorer};
 use checkpoint_memory::sink::MemoryChunk;
 use checkpoint_memory::{Filler, Placement};
@@ -28,9 +28,9 @@ use checkpoint_model::error::{Error, Result};
 use checkpoint_model::exit_status::Root;
 use checkpoint_model::external::ExternalKey;
 use checkpoint_model::external::terminal::ExternalTerminal;
+use checkpoint_model::image::TreeImage;
 use checkpoint_model::image::layout::{Layout, ProcessLayout};
 use checkpoint_model::image::namespaces::Namespaces;
-use checkpoint_model::image::{TreeImage, VERSION, VERSION_FIRST};
 use checkpoint_model::obstacles::cause::{Cause, ProcessAttribute};
 use checkpoint_sandbox::container::hub;
 use checkpoint_sandbox::namespaces::restore::CreatedNamespaces;
@@ -43,7 +43,6 @@ use sys::libc;
 use sys::process::XstateComponent;
 
 use crate::files::tmpfs::restore::TargetTmpfs;
-use crate::image_extension::Extension;
 use crate::pause_heap::ItemCounts;
 use crate::preflight::admission::{self, MappedFiles};
 use crate::preflight::offer::Offer;
@@ -90,8 +89,6 @@ pub struct Target {
     tmpfs: TargetTmpfs,
     /// The stubs that were created for [`Layout::zombies`].
     zombies: HashSet<u32>,
-    expects_early_files: bool,
-    expects_shared_memory: bool,
     /// `None` once [`Target::restore`] has consumed it.
     terminals: Option<Terminals>,
     mapped_files: MappedFiles,
@@ -132,8 +129,8 @@ impl Target {
         if !inside.processes()?.is_empty() {
             return Err(Error::Refused("the sandbox isn't empty".into()));
         }
-        inside.libraries.set(offer.file_details.libraries.clone());
-        let settings = offer.file_details.settings.restore(inside.init)?;
+        inside.libraries.set(offer.libraries.clone());
+        let settings = offer.settings.restore(inside.init)?;
         let mut filler = Filler::in_namespace_of(inside.init);
         let tmpfs = TargetTmpfs::new(inside.init, &offer.tmpfs)?;
         tmpfs.roots()?.into_iter().for_each(|(device, root)| filler.know_memory_system(device, root));
@@ -143,7 +140,7 @@ impl Target {
             cgroup.into_iter().for_each(|cgroup| filler.charge_device(offered.device, cgroup));
         }
         let mut copied: Vec<PathBuf> = tmpfs.given().map(|own| own.place.clone()).collect();
-        if let Some(settled) = &offer.file_details.settled {
+        if let Some(settled) = &offer.settled {
             filler.defer_all_but(settled.stable.iter().cloned().collect());
             copied.extend(settled.copied.iter().map(|path| PathBuf::from(OsStr::from_bytes(path))));
         }
@@ -164,8 +161,6 @@ impl Target {
             sleepers: EarlyImages::default(),
             actions: EarlyActions::default(),
             tmpfs,
-            expects_early_files: offer.has_early_files,
-            expects_shared_memory: offer.shares_memory,
             mapped_files,
             vdso_proxies: VdsoProxies::new(offer),
             xstate_components: offer.xstate_components.clone(),
@@ -315,16 +310,6 @@ impl Target {
         Ok(())
     }
 
-    /// Whether the source supports [`crate::Source::share_memory`].
-    pub fn expects_shared_memory(&self) -> bool {
-        self.expects_shared_memory
-    }
-
-    /// Whether the source supports [`crate::Source::early_files`].
-    pub fn expects_early_files(&self) -> bool {
-        self.expects_early_files
-    }
-
     /// Creates the tmpfs files in a message from [`crate::Source::early_files`].
     pub fn take_early_files(&mut self, message: &[u8]) -> Result<()> {
         self.tmpfs
@@ -395,19 +380,11 @@ impl Target {
         mut image: TreeImage,
         externals: &mut dyn FnMut(ExternalKey) -> io::Result<OwnedFd>,
     ) -> Result<()> {
-        if !(VERSION_FIRST..=VERSION).contains(&image.version) {
-            return Err(Error::Image(format!(
-                "it has version {}, this release reads {VERSION_FIRST} to {VERSION}: run the same release on both nodes",
-                image.version
-            )));
-        }
         self.fresh = None;
         let first = image.first()?;
-        let extension = Extension::take(&mut image.settings)?;
-        self.early.difference = extension.sockets;
         self.for_containers(Target::mount_container_roots)?;
         self.actions.complete(&mut image);
-        self.sleepers.complete(&mut image, &extension.unchanged_threads, &mut self.stubs)?;
+        self.sleepers.complete(&mut image, &mut self.stubs)?;
         early_threads::discard_mismatched(&mut self.stubs, &image)?;
         // The tmpfs files come first, because nested namespaces may bind-mount them.
         self.tmpfs.restore(&image.shm, &image.tmpfs)?;
@@ -433,14 +410,15 @@ impl Target {
         }
         self.filler.finish(&mut self.stubs).map_err(memory_error("finishing the job's memory"))?;
         self.register_missing_pages()?;
-        self.settings.restore(self.stubs.inside.init, image.host.as_ref(), &image.settings, &image.network)?;
+        self.settings.restore(self.stubs.inside.init, image.host.as_ref(), &image.sysctls, &image.network)?;
         sysv::restore(self.stubs.inside.init, &image.system_v)?;
         files::restore(&self.nested, &image.layout.namespaces, &image.memory_files)
             .map_err(|error| Error::system("restoring tmpfs files", error))?;
         self.create_exited(&image)?;
         self.set_sessions_and_groups(&image)?;
 
-        let descriptors = std::mem::take(&mut image.descriptors);
+        let mut descriptors = std::mem::take(&mut image.descriptors);
+        let source_readiness = descriptors.readiness.take();
         // Zombies are included: another process may hold a pidfd for one.
         let listed = self.listed(&image)?;
         let job = Job { init: self.stubs.inside.init, processes: &listed };
@@ -466,14 +444,16 @@ impl Target {
             filler.object(device, inode).and_then(|object| object.try_clone_to_owned().ok())
         };
         restorer.place(&mut self.stubs, externals, &mut objects)?;
-        if let Some(source) = &extension.readiness {
-            source.verify(&Unannounced::read(&listed)?)?;
+        if let Some(source) = &source_readiness {
+            readiness::verify(source, &readiness::read(&listed)?)?;
         }
         restorer.name_private_sockets(&self.tmpfs.given().map(|own| own.device).collect::<Vec<_>>())?;
         self.tmpfs.finish(&image.shm, &image.tmpfs)?;
 
-        for adjustment in extension.adjustments {
-            semaphore_undo::restore(adjustment, &mut self.stubs)?;
+        for (process, live) in alive(&image) {
+            for adjustment in &live.semaphore_adjustments {
+                semaphore_undo::restore(process.process, *adjustment, &mut self.stubs)?;
+            }
         }
         restore::processes(&mut self.stubs, &image, &self.xstate_components, &self.nested)?;
         let number_for = |observer: u32, thread: u32| {
@@ -485,8 +465,8 @@ impl Target {
         };
         restorer.open_threads(&mut self.stubs, number_for)?;
         self.exit_zombies_and_placeholders(&image)?;
-        for (process, labels) in &extension.profiles {
-            restore::confine(&mut self.stubs, *process, labels)?;
+        for (process, live) in alive(&image).filter(|(_, live)| !live.apparmor_labels.is_empty()) {
+            restore::confine(&mut self.stubs, process.process, &live.apparmor_labels)?;
         }
         self.set_nested_last_pids(&image);
         self.set_last_pid(image.last_pid)?;

@@ -248,7 +248,7 @@ fn recorded() -> Outcome {
     let mut source = disks.attach()?;
     let mut offer = source.offer()?;
     source.send_files(offer.files_to_record());
-    offer.set_stopped(offer.clocks.realtime_ns);
+    offer.stopped_ns = Some(offer.clocks.realtime_ns);
     fs::hard_link(disks.source.join("stays"), disks.target.join("stays"))?;
     fs::write(disks.target.join("goes"), "upgraded")?;
     let migration = disks.accept(source, &offer)?;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use checkpoint::{HeldFile, Mismatch, Offer, Usage};
+use checkpoint_sandbox::files::requirements::Role;
 use libtest_mimic::Trial;
 
 use crate::disks::Disks;
@@ -184,7 +185,8 @@ fn mismatches() -> Outcome {
     let (mut source, data) = (disks.attach()?, disks.data.clone());
     source.settle_files(move |path| path.starts_with(&data));
     let offer = source.offer()?;
-    ensure!(offer.written.is_empty() && codes(&disks, &offer)?.is_empty(), "{offer:?}");
+    let has_written = offer.files.iter().any(|file| matches!(file.role, Role::Written | Role::Log));
+    ensure!(!has_written && codes(&disks, &offer)?.is_empty(), "{offer:?}");
     Ok(())
 }
 
@@ -223,7 +225,7 @@ fn checkpointed() -> Outcome {
     disks.target = disks.source.clone();
     let mut offer = disks.attach()?.offer()?;
     disks.execute("os.write(keep[1].fileno(), b'written before the freeze')")?;
-    offer.set_stopped(offer.clocks.realtime_ns);
+    offer.stopped_ns = Some(offer.clocks.realtime_ns);
     let found = codes(&disks, &offer)?;
     ensure!(found.is_empty(), "{found:?}");
     fs::write(disks.source.join("read"), "SAME SIZE")?;

@@ -100,7 +100,10 @@ pub fn prepare(job: &Job, mounts: &[Mount], closed: &[&str]) -> Fallible<Prepare
     let mut target = Target::create(&mut sandbox, &offer)?;
     let memory = source.dump_memory(&mut Wire(&mut target))?;
     let image = source.dump_rest(&job.streams, memory)?;
-    target.restore(checkpoint::TreeImage::from_bytes(&image.to_bytes()?)?, &mut |key| job.streams.open(key))?;
+    target.restore(
+        checkpoint::TreeImage::from_bytes(&image.into_bytes(checkpoint_model::image::PREVIOUS_VERSION)?)?,
+        &mut |key| job.streams.open(key),
+    )?;
     Ok(Prepared { target, source, sandbox, offered_version: offer.image_version })
 }
 

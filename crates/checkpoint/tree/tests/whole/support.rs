@@ -10,6 +10,7 @@ use checkpoint::{
     ClockOffsets, Event, External, ExternalKey, FdKind, Launch, Layout, MemoryChunk, MemorySink, Offer, Sandbox,
     SandboxSpec, Source, Target,
 };
+use checkpoint_sandbox::files::requirements::Role;
 
 /// The result of a trial.
 pub type Outcome = Result<(), Box<dyn std::error::Error>>;
@@ -276,15 +277,14 @@ impl Job {
             offer.vdso_image[15] ^= 1;
         }
         if self.to_other_files {
-            offer.files.iter_mut().for_each(|file| file.content ^= 1);
+            let compared = offer.files.iter_mut().filter(|file| matches!(file.role, Role::Read | Role::Mapped));
+            compared.for_each(|file| file.content ^= 1);
         }
         let spec = SandboxSpec { clock_offsets: Some(ClockOffsets::continuing(offer.clocks)), ..Default::default() };
         let mut next = (self.create)(spec)?;
         let mut target = Target::create(&mut next, &offer)?;
         source.send_files(target.wanted_files().to_vec());
-        if target.expects_shared_memory() {
-            source.share_memory();
-        }
+        source.share_memory();
         if let Precopy::Rounds(rounds) = precopy {
             for round in 0..rounds {
                 source.copy_round(&mut Wire(&mut target))?;

@@ -40,8 +40,8 @@ fn start(setup: &str) -> Result<Job, Box<dyn std::error::Error>> {
 fn everything() -> Outcome {
     let mut job = start(include_str!("tmpfs.py"))?;
     let offer = Source::attach(&job.sandbox)?.offer()?;
-    let paths = offer.files.iter().map(|file| &file.path).chain(offer.written.iter().map(|file| &file.path));
-    let own: Vec<_> = paths.chain(&offer.programs).filter(|path| path.contains("/tmp/")).collect();
+    let paths = offer.files.iter().map(|file| String::from_utf8_lossy(&file.path).into_owned());
+    let own: Vec<_> = paths.chain(offer.programs.clone()).filter(|path| path.contains("/tmp/")).collect();
     ensure!(own.is_empty() && offer.image_version >= 7, "version {} asks for {own:?}", offer.image_version);
     let scenarios: [fn(&mut Job) -> Outcome; 3] = [
         |job| job.migrate_and_abort(Precopy::Rounds(1)),
@@ -73,7 +73,7 @@ fn bulk() -> Outcome {
     ensure!(arrived.trim().parse::<u32>()? > 9000, "only {arrived} kB have arrived");
     let memory = source.dump_memory(&mut Wire(&mut target))?;
     let image = source.dump_rest(&job.streams, memory)?;
-    let bytes = image.to_bytes()?.len();
+    let bytes = image.clone().into_bytes(checkpoint_model::image::VERSION)?.len();
     ensure!(bytes < 100_000, "the image has {bytes} bytes");
     Ok(target.restore(image, &mut |key| job.streams.open(key))?)
 }

@@ -16,7 +16,7 @@ use super::Bridge;
 use super::socket::{Connected, DetachedEnd, End, Ended, Phase, Socket};
 use super::stream::Verdict;
 
-/// The saved state of a job's net threads. It is part of the bridge's image.
+/// The saved state of a job's net threads.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ThreadsImage {

@@ -5,36 +5,40 @@ pub(crate) mod preview;
 use std::io;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
-
 use crate::bridge::BridgeImage;
+use crate::bridge::delegation::ThreadsImage;
 use crate::capture::CaptureImage;
+use crate::edge::EdgeImage;
 use crate::home::{HomeConnection, Packet, RemoteStackImage};
+use crate::resolver::ResolverImage;
 use crate::stack::InnerImage;
 
 /// The saved state of a job's network: the stacks, the bridge and the packet captures.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug)]
 pub struct NetImage {
     /// The job's TCP stack. `None` if the sockets are home-routed.
     pub stack: Option<Box<netstack::StackImage>>,
     /// The state of home-routed sockets, if the stack stays on the home node.
     pub away: Option<RemoteStackImage>,
     /// The stacks of nested network namespaces that programs have created.
-    #[serde(default)]
     pub inner: Vec<InnerImage>,
     /// The programs' sockets, with the data queued in their pairs.
     pub bridge: BridgeImage,
+    /// The job's pending DNS queries.
+    pub(crate) resolver: ResolverImage,
+    /// The job's rules and translated flows.
+    pub(crate) edge: EdgeImage,
+    pub(crate) threads: ThreadsImage,
     /// Running packet captures.
     pub recordings: Vec<CaptureImage>,
-    /// The numbered non-TCP packets that the former home node buffered for the process's kernel.
-    #[serde(skip)]
+    /// The numbered non-TCP packets that the former home node buffered for the process's kernel. They aren't encoded.
     pub packets: Vec<(u64, Packet)>,
 }
 
 impl NetImage {
     /// Completes the image of a job that returns to its home node with the image of that home.
     pub fn take_sockets_from(&mut self, home: NetImage) {
-        (self.stack, self.packets, self.bridge.edge.flows) = (home.stack, home.packets, home.bridge.edge.flows);
+        (self.stack, self.packets, self.edge.flows) = (home.stack, home.packets, home.edge.flows);
     }
 
     /// Completes the image of a home-routed job with the sockets from its home node, which freezes them for the owner
@@ -51,7 +55,7 @@ impl NetImage {
     ) -> io::Result<()> {
         let packet = self.away.as_ref().map_or(0, RemoteStackImage::packet);
         let (stack, packets, flows) = home.fetch_all(epoch, packet, stall_timeout, on_progress)?;
-        (self.stack, self.packets, self.bridge.edge.flows) = (Some(Box::new(stack)), packets, flows);
+        (self.stack, self.packets, self.edge.flows) = (Some(Box::new(stack)), packets, flows);
         Ok(())
     }
 

@@ -69,9 +69,9 @@ impl Pump {
         freeze.changed_only = changed_only && !stays;
         freeze.ledger.take_if(|_| !freeze.changed_only);
         let (mut bridge, copied) = self.bridge.freeze(&mut freeze)?;
-        bridge.resolver = self.freeze_resolver(now);
-        bridge.edge = self.edge.freeze(now);
-        bridge.threads = self.workers.freeze();
+        let resolver = self.freeze_resolver(now);
+        let edge = self.edge.freeze(now);
+        let threads = self.workers.freeze();
         let stack = match (&mut self.kernel, self.bridge.stack.as_here()) {
             (Some(kernel), Some(stack)) => {
                 let image = kernel.freeze(&mut freeze, stack, &mut bridge, self.clock.now());
@@ -88,6 +88,16 @@ impl Pump {
         let inner = self.bridge.stack.freeze_inner(now);
         freeze.check_time().map_err(NetError::io("freeze the sockets"))?;
         bridge.queue_updates = freeze.ledger.map(|ledger| ledger.batch.into_updates()).unwrap_or_default();
-        Ok(NetImage { stack, away: remote, inner, bridge, recordings: self.captures.freeze(), packets })
+        Ok(NetImage {
+            stack,
+            away: remote,
+            inner,
+            bridge,
+            resolver,
+            edge,
+            threads,
+            recordings: self.captures.freeze(),
+            packets,
+        })
     }
 }

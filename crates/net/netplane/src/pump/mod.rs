@@ -193,9 +193,9 @@ impl Pump {
                 (Bridge::new(Stack::here(stack), listener, Rc::clone(&epoll), config.init_pid), BTreeMap::new())
             }
             Some((image, home)) => {
-                let NetImage { stack, away, inner, mut bridge, recordings, packets } = *image;
-                resolver.thaw(std::mem::take(&mut bridge.resolver), clock.now())?;
-                (edge, threads) = (std::mem::take(&mut bridge.edge), std::mem::take(&mut bridge.threads));
+                let NetImage { stack, away, inner, mut bridge, recordings, packets, .. } = *image;
+                resolver.thaw(image.resolver, clock.now())?;
+                (edge, threads) = (image.edge, image.threads);
                 if let Some(remote) = &away {
                     let lacking = packets.into_iter().filter(|(number, _)| *number >= remote.packet());
                     late_packets = lacking.map(|(_, packet)| packet).collect();

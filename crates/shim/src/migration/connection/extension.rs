@@ -1,4 +1,4 @@
-//! The messages of optional features.
+//! The messages that two shims exchange in addition to those of `handoff`. A checkpoint file has none of them.
 //!
 //! The message kinds of `handoff` are fixed, so these messages are `Pages` frames whose process number no layout can
 //! contain. The state machines treat them as memory: they are valid during pre-copy and in the pause, in order.

@@ -31,7 +31,7 @@ use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 use sys::libc;
 
-use super::features::Features;
+use super::counterpart::{self, Counterpart};
 use batch::{Batch, Compressor};
 use send_queue::SendQueue;
 pub use traffic::LaneTraffic;
@@ -96,7 +96,7 @@ impl Frame {
         Ok(())
     }
 
-    /// The obstacles that came with a refusal or an abort. Earlier releases send none.
+    /// The obstacles that came with a refusal or an abort.
     pub fn obstacles(&self) -> Vec<Obstacle> {
         let explained = match self.message() {
             Ok(Message::Abort(_) | Message::Refuse(_)) => {
@@ -108,7 +108,7 @@ impl Frame {
     }
 }
 
-/// A `handoff::message::Reason` with an additional field for typed obstacles, which older releases ignore.
+/// A `handoff::message::Reason` with an additional field for typed obstacles.
 #[derive(Serialize, Deserialize)]
 struct ReasonWithObstacles {
     reason: String,
@@ -142,9 +142,9 @@ pub struct Peer {
     lane_bytes: Arc<AtomicU64>,
     /// Whether the end of the connection has been reported.
     ended: bool,
-    /// The features that this side lists in its hello, if any.
-    own_features: Option<Features>,
-    features: Features,
+    /// Whether this side's hello is that of a shim.
+    is_shim: bool,
+    counterpart: Counterpart,
     /// The socket's read timeout.
     read_timeout: Duration,
     queue: SendQueue,
@@ -183,8 +183,8 @@ impl Peer {
             sent_bytes: 0,
             lane_bytes: Arc::default(),
             ended: false,
-            own_features: None,
-            features: Features::default(),
+            is_shim: false,
+            counterpart: Counterpart::File,
             read_timeout: PROGRESS_INTERVAL,
             queue,
             traffic: Traffic::default(),
@@ -194,14 +194,14 @@ impl Peer {
         })
     }
 
-    /// Lists this release's features in the hello.
-    pub fn with_features(self) -> Peer {
-        Peer { own_features: Some(Features::supported()), ..self }
+    /// Like [`Peer::new`], for the main connection of a shim, whose hello lists its features.
+    pub fn of_shim(link: Link<TcpStream>) -> io::Result<Peer> {
+        Ok(Peer { is_shim: true, ..Peer::new(link, Limits::default())? })
     }
 
-    /// The features that the other side has listed in its hello; none before that.
-    pub fn features(&self) -> Features {
-        self.features
+    /// The other end, which is known once its hello has arrived.
+    pub fn counterpart(&self) -> Counterpart {
+        self.counterpart
     }
 
     /// A duplicate of the socket, with which another thread can shut the connection down.
@@ -253,9 +253,9 @@ impl Peer {
                 "the job has too many memory mappings to be described",
             ));
         }
-        match (message, self.own_features) {
-            (Message::Hello(hello), Some(features)) => {
-                let payload = features.in_hello(hello).map_err(io::Error::other)?;
+        match message {
+            Message::Hello(hello) if self.is_shim => {
+                let payload = counterpart::shim_hello(hello).map_err(io::Error::other)?;
                 handoff::encode_payload(message.kind(), &payload, &mut self.outgoing);
             }
             _ => encode(message, &mut self.outgoing),
@@ -302,14 +302,14 @@ impl Peer {
         data.chunks(MAX_CHUNK).try_for_each(|data| self.send(&Message::Section { kind, data }))
     }
 
-    /// Sends runs of pages, in batches if the other side supports them.
+    /// Sends runs of pages, in batches if the other side is a shim.
     ///
     /// # Errors
     /// As write(2).
     pub fn send_memory(&mut self, chunks: &[MemoryChunk<'_>]) -> io::Result<()> {
         for group in batch::groups(chunks) {
             let is_link_limited = self.queue.regulate(self.link.get_ref())?;
-            if self.features.page_batches && (is_link_limited || group.len() > 1) {
+            if self.counterpart.is_shim() && (is_link_limited || group.len() > 1) {
                 let mut batch = std::mem::take(&mut self.batch);
                 batch.fill(&group);
                 self.write_batch(&batch, is_link_limited)?;
@@ -488,7 +488,7 @@ impl Peer {
                 // The timer bounds the time without progress.
                 self.deadline = Instant::now() + self.limits.duration(self.timer);
                 if self.timer == Timer::Hello && matches!(frame.message(), Ok(Message::Hello(_))) {
-                    self.features = Features::from_hello(&frame.bytes[HEADER_LEN..]);
+                    self.counterpart = Counterpart::from_hello(&frame.bytes[HEADER_LEN..]);
                 }
                 Arrival::Frame(frame)
             }

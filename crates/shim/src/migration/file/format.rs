@@ -16,6 +16,13 @@
 //! | archive | CRC-32  | tar archive ... |
 //! | length  |         |
 //! ```
+//!
+//! | Version | Added |
+//! | --- | --- |
+//! | 2 | The description records the job's volumes |
+//! | 3 | The archive. A file without one has version 2, because the version is the only sign of it |
+//!
+//! The frames are those of a migration to a [`Counterpart::File`](crate::migration::counterpart::Counterpart::File).
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -32,9 +39,7 @@ use serde::{Deserialize, Serialize};
 use super::atomic_rename::AtomicRename;
 
 const MAGIC: [u8; 8] = *b"migd job";
-/// Raised when an older release could misread the file. Version 2 records the job's volumes.
 const VERSION: u32 = 2;
-/// The version of a file with the volumes' data. Other files keep [`VERSION`], which earlier releases read.
 const VERSION_WITH_VOLUMES: u32 = 3;
 const ARCHIVE_HEADER_BYTES: u64 = 12;
 const HEADER_BYTES: u64 = 32;

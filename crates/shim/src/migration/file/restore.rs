@@ -201,7 +201,7 @@ impl Restorer<'_> {
         clocks.monotonic_ns = clocks.monotonic_ns.saturating_add(ran_ns);
         clocks.boottime_ns =
             clocks.boottime_ns.saturating_add(ran_ns).saturating_add(away_ms.saturating_mul(1_000_000));
-        process.set_stopped(i64::try_from(stopped_ms).unwrap_or(i64::MAX).saturating_mul(1_000_000));
+        process.stopped_ns = Some(i64::try_from(stopped_ms).unwrap_or(i64::MAX).saturating_mul(1_000_000));
         let net = SocketsOffer { at: IN_FILE.to_owned(), sockets_stay: false };
         Ok(Offer { claim: self.machine.claim().clone(), process: pack(&process)?, net: pack(&net)?, spec: offer.spec })
     }

@@ -40,18 +40,8 @@ pub struct SavedCheckpoint {
     pub stood_still: Option<Duration>,
 }
 
-/// Receives a job over `stream` and writes it to `file`. On failure the job keeps running and the file is removed.
-///
-/// # Errors
-/// A message for the user.
-pub fn save(stream: LinkEnd, file: Writer, options: SaveOptions<'_>) -> Result<SavedCheckpoint, String> {
-    save_amended(stream, file, options, Ok)
-}
-
-/// Like [`save`], but passes [`SaveOptions::about`] through `amend` once the whole job has arrived.
-///
-/// # Errors
-/// As [`save`].
+/// Receives a job over `stream` and writes it to `file`. [`SaveOptions::about`] passes through `amend` once the whole job
+/// has arrived. On failure the job keeps running, the file is removed, and the error is a message for the user.
 pub fn save_amended<'a>(
     stream: LinkEnd,
     file: Writer,
@@ -208,13 +198,7 @@ impl Saver<'_> {
         }
         let process = checkpoint::Offer::from_bytes(&offer.process).map_err(undecodable("the offer"));
         let process = process.map_err(|error| error.to_string())?;
-        let files = process.files_to_record();
-        let wanted = Wanted {
-            files,
-            takes_early_files: process.has_early_files,
-            // Always supported, because only this release and later ones can restore the file.
-            shares_memory: process.shares_memory,
-        };
+        let wanted = Wanted { files: process.files_to_record(), takes_early_files: true, shares_memory: true };
         self.peer.send(&Message::Wanted(wanted)).map_err(|error| error.to_string())
     }
 

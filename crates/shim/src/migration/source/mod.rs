@@ -32,7 +32,7 @@ use api::{
 };
 use handoff::message::{Claim, Message, Offer};
 use handoff::source::{Action, Event, Outcome as Ended};
-use handoff::{Limits, Source, Timer};
+use handoff::{Source, Timer};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::commands::Departure;
@@ -99,14 +99,13 @@ struct Driver {
     /// The target's hello, until the state machine has it.
     greeting: Option<Arrival>,
     /// The job's clocks at its arrival. The target adds all the time since it has sent it.
-    clocks: checkpoint::preflight::offer::Clocks,
+    clocks: checkpoint::Clocks,
     progress: UnboundedSender<MigrationEvent>,
     stats: Stats,
     outputs: Outputs,
     precopy: Precopy,
     frozen: Option<(pause::PendingNet, StdioImage, Externals)>,
     pause: pause::Pause,
-    wants_early_files: bool,
     /// Whether idle sockets were pre-copied.
     precopied: bool,
     /// Set by the switch to post-copy.
@@ -153,8 +152,7 @@ impl Driver {
             target: target.name.clone(),
         };
         let mut machine = Source::new(claim);
-        let peer = Peer::new(stream.client(), Limits::default())
-            .and_then(|peer| Ok((peer.connection()?, peer.with_features())));
+        let peer = Peer::of_shim(stream.client()).and_then(|peer| Ok((peer.connection()?, peer)));
         let (connection, mut peer) = match peer {
             Ok(peer) => peer,
             Err(error) => return fail(job, ErrorKind::Internal, error_chain(&error)),
@@ -206,7 +204,6 @@ impl Driver {
             outputs,
             frozen: None,
             pause: pause::Pause::default(),
-            wants_early_files: false,
             precopied: false,
             page_server: None,
             given_up_bytes: u64::MAX,
@@ -240,12 +237,9 @@ impl Driver {
                     self.note_obstacles(&frame);
                     let actions = match frame.message() {
                         Ok(Message::Wanted(wanted)) => {
-                            self.wants_early_files = wanted.takes_early_files;
                             if let Some(tree) = &mut self.tree {
                                 tree.send_files(wanted.files);
-                                if wanted.shares_memory {
-                                    tree.share_memory();
-                                }
+                                tree.share_memory();
                             }
                             Vec::new()
                         }
@@ -410,7 +404,7 @@ impl Driver {
     }
 
     fn send_offer(&mut self) -> Done {
-        if let Err(done) = self.check_post_copy().and_then(|()| self.check_exec()) {
+        if let Err(done) = self.check_post_copy() {
             return done;
         }
         let Some(tree) = &mut self.tree else { return gone() };
@@ -436,20 +430,6 @@ impl Driver {
             Ok(offer) => sent(self.peer.send(&Message::Offer(offer))),
             Err(error) => failed(error.to_string()),
         }
-    }
-
-    /// Refuses a target that would hang up the job's terminal or lose its commands.
-    fn check_exec(&self) -> Result<(), Done> {
-        let (name, target) = (&self.job.shared.file.spec.name, &self.target.name);
-        let (what, alternative) = match (self.job.stdio.terminal(), self.job.stdio.execs().has_clients()) {
-            _ if self.peer.features().exec || target == IN_FILE => return Ok(()),
-            (Some(_), _) => ("the job's terminal", "run the job without --tty".to_owned()),
-            (None, true) => ("the commands of migd exec", format!("wait until every `migd exec {name}` has exited")),
-            (None, false) => return Ok(()),
-        };
-        let message = format!("node {target} runs an older release of migd, which can't restore {what}");
-        let remedy = format!("upgrade migd on node {target}, or {alternative}");
-        Err(Done::Failed(vec![Obstacle::new("exec_unsupported", message).remedy(remedy).at(target)]))
     }
 
     fn net_offer(&self) -> SocketsOffer {

@@ -41,7 +41,7 @@ impl Outputs {
                     .inspect_err(|error| tracing::error!(%error, "a part of the job's output is lost in the migration"))
             {
                 let address = stdio.needed_from().unwrap_or(u64::MAX);
-                if peer.features().kept_output && std::mem::replace(kept_from, address) != address {
+                if peer.counterpart().features().kept_output && std::mem::replace(kept_from, address) != address {
                     peer.send(&Message::Pages { process: extension::KEPT_OUTPUT, address, data: &[number] })?;
                 }
                 let data = frame.encode_for(number);

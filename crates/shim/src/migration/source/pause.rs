@@ -162,7 +162,7 @@ impl Driver {
         self.files.set_deadline(image_due);
         self.job.plane.set_deadline(image_due);
         self.tree.iter_mut().for_each(|tree| tree.set_deadline(image_due));
-        if self.peer.features().takes_packets {
+        if self.peer.counterpart().is_shim() {
             // The target counts from sending its acknowledgement, which leaves half a round trip for its response.
             self.peer.send(&Extension::TimeLimit(begun - self.precopy.acknowledged + until_request).message())?;
         }
@@ -178,7 +178,7 @@ impl Driver {
                 Obstacle::new("store_unavailable", reason).remedy(remedy.to_owned()).transient(true),
             ]);
         }
-        if self.sends_sockets() && self.peer.features().takes_packets {
+        if self.sends_sockets() && self.peer.counterpart().is_shim() {
             // Without it, the packets are forwarded after the commit.
             self.pause.packets = self.job.plane.tun().ok().map(PacketSender::new);
         }
@@ -297,11 +297,13 @@ impl Driver {
             return Done::Failed(self.overdue());
         }
         let image = image.and_then(|mut image| tree.add_pending_events(&mut image).map(|()| image));
-        let (late, image) = match image.and_then(|image| Ok((self.files.late(tree, &image)?, image.to_bytes()))) {
-            Ok((late, Ok(image))) => (late, image),
-            Ok((_, Err(error))) => return failed(error.to_string()),
-            Err(error) => return blocked(&error),
-        };
+        let readable = self.peer.counterpart().features().image_version;
+        let (late, image) =
+            match image.and_then(|image| Ok((self.files.late(tree, &image)?, image.into_bytes(readable)))) {
+                Ok((late, Ok(image))) => (late, image),
+                Ok((_, Err(error))) => return failed(error.to_string()),
+                Err(error) => return blocked(&error),
+            };
         self.pause.timeline.note_sent(DowntimeCause::Processes, image.len() as u64);
         let sent = self.peer.send_section(SectionKind::Tree, &image);
         if let Err(error) = sent.and_then(|()| self.peer.flush()) {

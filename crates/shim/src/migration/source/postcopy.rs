@@ -14,12 +14,12 @@ const FREED_IN_PAUSE_BYTES: u64 = 8 << 20;
 impl Driver {
     /// Refuses a target that can't do post-copy, if that was requested.
     pub(super) fn check_post_copy(&self) -> Result<(), Done> {
-        if !self.limits.post_copy || self.peer.features().post_copy {
+        if !self.limits.post_copy || self.peer.counterpart().features().post_copy {
             return Ok(());
         }
         let target = &self.target.name;
-        let message = format!("node {target} doesn't support post-copy, which needs this release and userfaultfd");
-        let remedy = format!("upgrade migd or the kernel on node {target}, or use --no-post-copy");
+        let message = format!("node {target} doesn't support post-copy, which needs userfaultfd");
+        let remedy = format!("upgrade the kernel on node {target}, or use --no-post-copy");
         Err(Done::Failed(vec![Obstacle::new("post_copy_unsupported", message).remedy(remedy).at(target)]))
     }
 

@@ -106,7 +106,7 @@ impl Driver {
             }
             tree.track_idle_processes().map_err(|error| blocked(&error))?;
             // Post-copy selects the pages of the pause by the registers of all threads.
-            if self.peer.features().sleepers && !self.limits.post_copy {
+            if self.peer.counterpart().is_shim() && !self.limits.post_copy {
                 tree.dump_sleepers().map_err(|error| blocked(&error))?;
             }
         }
@@ -124,9 +124,7 @@ impl Driver {
         if number == 1 {
             self.precopy.shape.count(&self.job, tree).map_err(|error| blocked(&error))?;
             self.send_preview(tree)?;
-            if self.wants_early_files {
-                self.send_early_files(tree)?;
-            }
+            self.send_early_files(tree)?;
         }
         self.precopy.shape.connections = self.copy_socket_data()?;
         self.precopy.sent = Some(SentRound { begun, ended: Instant::now(), bytes, sending });
@@ -263,7 +261,7 @@ impl Driver {
         };
         let count = self.limits.connections.map_or_else(default, usize::from);
         // A home node's shim outlives a migration, so it could mistake an earlier one's connections for these.
-        if count < 2 || !self.peer.features().page_batches || self.limits.bandwidth.is_some() || self.job.home.is_some()
+        if count < 2 || !self.peer.counterpart().is_shim() || self.limits.bandwidth.is_some() || self.job.home.is_some()
         {
             return Ok(());
         }
@@ -285,13 +283,11 @@ impl Driver {
             let message = Message::Section { kind: SectionKind::Preview, data: &data };
             self.peer.send(&message).map_err(Done::Broken)?;
         }
-        if self.peer.features().baseline {
+        if self.peer.counterpart().is_shim() {
             self.send_idle_state(extension::BASELINE, tree.baseline(&parts))?;
-        }
-        if self.peer.features().signal_actions {
             self.send_idle_state(extension::SIGNAL_ACTIONS, tree.signal_actions())?;
+            self.send_idle_state(extension::SLEEPERS, tree.sleeper_images())?;
         }
-        self.send_idle_state(extension::SLEEPERS, tree.sleeper_images())?;
         self.peer.flush().map_err(Done::Broken)
     }
 

@@ -16,7 +16,7 @@ pub(super) struct SocketRound {
     pub active_connections: u32,
     /// The time spent sending.
     pub sending: Duration,
-    /// Otherwise the target can't take the data early, and the pause sends all of it.
+    /// Otherwise the target is a checkpoint file, and the pause sends all the data.
     pub is_precopied: bool,
 }
 
@@ -34,7 +34,7 @@ impl Driver {
             return Ok(SocketRound::default());
         }
         let plane = &self.job.plane;
-        if !self.peer.features().queued_data {
+        if !self.peer.counterpart().is_shim() {
             let load = plane.load();
             let (queued_bytes, active_connections) = (load.queued_bytes, load.active_connections);
             return Ok(SocketRound { queued_bytes, active_connections, ..SocketRound::default() });

@@ -9,7 +9,6 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use checkpoint_model::obstacles::cause::{Cause, UnixAddress};
 use checkpoint_sandbox::enter;
@@ -42,14 +41,6 @@ const SHUT_BOTH: u8 = 3;
 pub struct NodeConnections {
     /// Servers whose connections are restored as closed.
     pub closed: Vec<PathBuf>,
-    has_logger: AtomicBool,
-}
-
-impl NodeConnections {
-    /// Whether a connection to a logger has been seen.
-    pub fn has_logger(&self) -> bool {
-        self.has_logger.load(Ordering::Relaxed)
-    }
 }
 
 /// How a socket with a peer outside the job is migrated.
@@ -95,7 +86,6 @@ pub(super) fn classify(seen: &ScannedFile, socket: &UnixSocket, view: &ScanConte
         if sys::fd::bytes_waiting(seen.file()?.as_fd())? > 0 {
             return Ok(Some(Outside::Closed));
         }
-        view.connections.inspect(|connections| connections.has_logger.store(true, Ordering::Relaxed));
         return Ok(Some(Outside::Logger(paths)));
     }
     let closed = view.connections.map_or(&[][..], |connections| &connections.closed);

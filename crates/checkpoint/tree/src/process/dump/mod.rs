@@ -241,6 +241,10 @@ pub(crate) fn process(
         settings: injected.settings,
         protection_keys: injected.protection_keys,
         namespaces: unshared::dump(pid, facts.private.namespaces, &mut context.namespaces)?,
+        // The caller fills these in.
+        apparmor_labels: Default::default(),
+        semaphore_adjustments: Vec::new(),
+        unchanged_threads: Vec::new(),
     };
     let mut image = place(number, &stat, ProcessState::Alive(Box::new(live)));
     if first_thread_ended {

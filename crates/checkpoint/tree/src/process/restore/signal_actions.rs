@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use checkpoint_model::error::Result;
-use checkpoint_model::image::{ProcessState, SignalAction, TreeImage};
+use checkpoint_model::image::{SignalAction, TreeImage};
 use sys::inject::SyscallBatch;
 use sys::libc;
 
@@ -49,10 +49,7 @@ impl EarlyActions {
         &self,
         image: &'a mut TreeImage,
     ) -> impl Iterator<Item = (&'a mut Vec<SignalAction>, &Vec<SignalAction>)> {
-        image.processes.iter_mut().filter_map(|next| match &mut next.state {
-            ProcessState::Alive(live) => Some((&mut live.actions, self.0.get(&next.process)?)),
-            ProcessState::Zombie { .. } => None,
-        })
+        image.living_mut().filter_map(|(process, live)| Some((&mut live.actions, self.0.get(&process)?)))
     }
 }
 

@@ -49,23 +49,22 @@ impl EarlyImages {
         Ok(())
     }
 
-    /// Adds the `unchanged` threads, given by PID, to the final image, and reverts all others.
-    pub fn complete(
-        &mut self,
-        image: &mut TreeImage,
-        unchanged: &BTreeMap<u32, Vec<u32>>,
-        stubs: &mut Stubs,
-    ) -> Result<()> {
+    /// Adds the unchanged threads to the final image, and reverts all others.
+    pub fn complete(&mut self, image: &mut TreeImage, stubs: &mut Stubs) -> Result<()> {
         for next in &mut image.processes {
-            let (process, numbers) = (next.process, unchanged.get(&next.process).map_or(&[][..], Vec::as_slice));
+            let numbers = match &mut next.state {
+                ProcessState::Alive(live) => std::mem::take(&mut live.unchanged_threads),
+                ProcessState::Zombie { .. } => Vec::new(),
+            };
+            let process = next.process;
             if stubs.contains(process) {
-                let (stub, kept) = (stubs.get(process)?, FxHashSet::from_iter(numbers));
+                let (stub, kept) = (stubs.get(process)?, FxHashSet::from_iter(&numbers));
                 let restored = stub.early_threads.restored.keys();
                 stub.revert_threads(&Vec::from_iter(restored.filter(|number| !kept.contains(number)).copied()))?;
             }
             let ProcessState::Alive(live) = &mut next.state else { continue };
             live.threads.reserve(numbers.len());
-            for &number in numbers {
+            for number in numbers {
                 let missing = || Error::Image(format!("thread {number} was never copied"));
                 let (mut thread, dumped_at) = self.0.remove(&(process, number)).ok_or_else(missing)?;
                 thread.interrupted =

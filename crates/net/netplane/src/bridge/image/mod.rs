@@ -31,18 +31,15 @@ use self::queues::{Copied, OmittedPair};
 use super::Bridge;
 use super::buffers::{Buffer, Size};
 use super::connect::fill_up;
-use super::delegation::ThreadsImage;
 use super::native::NativeImage;
 use super::prepared::{Prepared, Reserved};
 use super::sockaddr::Family;
 use super::socket::{BridgeOptions, Connected, Connecting, End, Ended, Listening, Phase, Socket, Undelivered};
-use crate::edge::EdgeImage;
 use crate::error::NetError;
 use crate::freeze::Freeze;
 use crate::queues::Update;
 
 use super::queued_data::{QueuedData, peek, peek_from_start, write_queued};
-use crate::resolver::ResolverImage;
 use crate::stack::Stack;
 use api::sockets::SocketKey;
 
@@ -50,24 +47,13 @@ use api::sockets::SocketKey;
 const BACKLOG_BYTES: usize = 1024;
 
 /// The bridge's state, without the stack's.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug)]
 pub struct BridgeImage {
-    next_key: u64,
-    sockets: Vec<SocketImage>,
+    pub(crate) next_key: u64,
+    pub(crate) sockets: Vec<SocketImage>,
     /// Sockets that are omitted because they haven't changed since pre-copy.
-    #[serde(rename = "told")]
-    precopied: Vec<SocketKey>,
-    /// The job's DNS queries, which migrate with its processes, as the bridge does. The pump fills this in.
-    #[serde(default, skip_serializing_if = "ResolverImage::is_empty")]
-    pub(crate) resolver: ResolverImage,
-    /// The job's rules and translated flows. They are here because [`crate::NetImage`] can't get another field.
-    #[serde(default)]
-    pub(crate) edge: EdgeImage,
-    /// The job's number of net threads.
-    #[serde(default)]
-    pub(crate) threads: ThreadsImage,
+    pub(crate) precopied: Vec<SocketKey>,
     /// The data that was queued after the last round of pre-copy.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) queue_updates: Vec<Update>,
 }
 
@@ -171,9 +157,6 @@ impl Bridge {
             next_key: self.next_key,
             sockets: sockets.into_iter().flatten().collect(),
             precopied,
-            resolver: ResolverImage::default(),
-            edge: EdgeImage::default(),
-            threads: ThreadsImage::default(),
             queue_updates: Vec::new(),
         };
         Ok((image, copied))
