@@ -11,9 +11,8 @@ use checkpoint_model::image::descriptors::{
     EpollWatch, Kind, OpenFile, ProcessLock, SignalTarget, Slot, Table, TargetKind, TreeDescriptors,
 };
 use checkpoint_model::image::layout::Layout;
-use checkpoint_model::obstacles::blocker::{self, Blocker};
+use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::Cause;
-use checkpoint_model::obstacles::move_obstacle::MoveObstacle;
 use checkpoint_model::parallel;
 use checkpoint_sandbox::files::hard_links::LinkFinder;
 use checkpoint_sandbox::terminals;
@@ -42,14 +41,6 @@ fn scan_running(job: &Job<'_>) -> Result<Scan> {
 }
 
 /// Finds the fds that prevent a migration. The job keeps running; fds that it closes during the scan are skipped.
-///
-/// # Errors
-/// /proc can't be read.
-pub fn obstacles(job: &Job<'_>, external: &dyn External) -> Result<Vec<MoveObstacle>> {
-    Ok(blocker::untyped(&blockers(job, external, &NodeConnections::default())?))
-}
-
-/// [`obstacles`] with their causes.
 pub fn blockers(job: &Job<'_>, external: &dyn External, connections: &NodeConnections) -> Result<Vec<Blocker>> {
     let mut scan = scan_running(job)?;
     // An fd that leaves a socket's queue during the scan has been received by a process.
@@ -103,31 +94,6 @@ fn failure(seen: &ScannedFile, error: io::Error) -> Error {
     Error::process(seen.process, format!("fd {} ({})", seen.number, seen.display_name()), error)
 }
 
-/// Dumps all fds of a frozen job, without any effect that the job could notice. `epolls` are the epoll instances from
-/// the latest [`preview`](crate::preview()).
-///
-/// # Errors
-/// [`Error::Stays`] if an obstacle has appeared. The job can be resumed.
-pub fn dump(
-    job: &Job<'_>,
-    external: &dyn External,
-    layout: &Layout,
-    epolls: &mut [EpollInfo],
-    injector: &mut dyn SyscallInjector,
-) -> Result<TreeDescriptors> {
-    let known = Known {
-        queues: None,
-        names: LinkFinder::of(job.init),
-        connections: None,
-        deadline: Deadline::default(),
-        incremental: None,
-    };
-    dump_for(job, external, layout, epolls, injector, known, false).map_err(|error| match error {
-        Error::Blocked(blockers) => Error::Stays(blocker::untyped(&blockers)),
-        other => other,
-    })
-}
-
 /// State that was prepared for the dump while the job was running.
 pub struct Known<'a> {
     pub queues: Option<&'a kinds::message_queues::QueueDirectory>,
@@ -137,15 +103,17 @@ pub struct Known<'a> {
     pub incremental: Option<&'a mut Incremental>,
 }
 
-/// Like [`dump`]. With `takes_unaccepted`, the caller dumps unaccepted connections: see [`crate::unaccepted`].
-pub fn dump_for(
+/// Dumps all fds of a frozen job, without any effect that the job could notice. `epolls` are the epoll instances from
+/// the latest [`preview`](crate::preview()). The data in unaccepted connections is left to [`crate::unaccepted`].
+///
+/// Fails with [`Error::Blocked`] if an obstacle has appeared. The job can then be resumed.
+pub fn dump(
     job: &Job<'_>,
     external: &dyn External,
     layout: &Layout,
     epolls: &mut [EpollInfo],
     injector: &mut dyn SyscallInjector,
     known: Known<'_>,
-    takes_unaccepted: bool,
 ) -> Result<TreeDescriptors> {
     let mut incremental = known.incremental;
     let scanned =
@@ -164,7 +132,6 @@ pub fn dump_for(
         .map_or_else(|| kinds::message_queues::named(job), |directory| kinds::message_queues::named_in(directory, job))
         .map_err(|error| Error::system("reading the job's message queues", error))?;
     let mut dump = DumpContext {
-        takes_unaccepted,
         view: &view,
         layout,
         image: TreeDescriptors { queues: named_queues, ..TreeDescriptors::default() },

@@ -10,7 +10,7 @@ use checkpoint_model::obstacles::cause::{Cause, UnsupportedMemory};
 use sys::Pid;
 use sys::memory::vm::{self, DetailedMapping, Mapping};
 
-use crate::files::{FileState, Files, KnownFiles};
+use crate::files::{FileState, Files, JobFiles, KnownFiles};
 
 /// A mapping that can't be migrated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub fn blockers(process: u32, pid: Pid) -> io::Result<Vec<Blocker>> {
 }
 
 fn unsupported(pid: Pid) -> io::Result<Vec<(String, UnsupportedMemory)>> {
-    let mut files = Files::new(pid, Vec::new(), KnownFiles::new());
+    let mut files = Files::new(pid, JobFiles::default(), KnownFiles::new());
     let mut obstacles = Vec::new();
     for detailed in vm::detailed_maps(pid)? {
         if let Err(NotAnArea::Obstacle(why)) = classify(&detailed, &mut files) {
@@ -310,7 +310,7 @@ mod tests {
     }
 
     fn backing(detailed: &DetailedMapping) -> Result<Backing, &'static str> {
-        match classify(detailed, &mut Files::new(own(), Vec::new(), KnownFiles::new())) {
+        match classify(detailed, &mut Files::new(own(), JobFiles::default(), KnownFiles::new())) {
             Ok(classified) => Ok(classified.area.backing),
             Err(NotAnArea::Obstacle(why)) => Err(why.message()),
             Err(other) => panic!("{other:?}"),

@@ -17,15 +17,23 @@ use sys::{Pid, libc};
 
 const DELETED: &[u8] = b" (deleted)";
 
+/// What is known about the files of the whole job.
+#[derive(Default)]
+pub(crate) struct JobFiles {
+    /// The devices of the job's own `/dev/shm` and tmpfs.
+    pub shm: Vec<u64>,
+    /// The devices of its other private in-memory file systems.
+    pub memory_devices: Arc<HashSet<u64>>,
+    /// Paths of files that differ on the target. They are treated as deleted, so that their content is copied.
+    pub copied_files: Arc<HashSet<Vec<u8>>>,
+    /// Finds files outside the root directory of a process, and under other names.
+    pub names: Option<LinkFinder>,
+}
+
 /// Looks up and caches the files that one process maps.
 pub(crate) struct Files {
     pub pid: Pid,
-    /// The devices of the job's own `/dev/shm` and tmpfs.
-    shm: Vec<u64>,
-    memory_devices: Arc<HashSet<u64>>,
-    /// Paths of files that differ on the target, so that their content is copied.
-    copied_files: Arc<HashSet<Vec<u8>>>,
-    names: Option<LinkFinder>,
+    job: JobFiles,
     paths: JobPaths,
     known: KnownFiles,
     /// States that can change while the name in `/proc/PID/maps` stays the same.
@@ -55,42 +63,18 @@ pub(crate) enum FileState {
 }
 
 impl Files {
-    pub fn new(pid: Pid, shm: Vec<u64>, known: KnownFiles) -> Files {
-        Files {
-            pid,
-            shm,
-            memory_devices: Arc::default(),
-            copied_files: Arc::default(),
-            names: None,
-            paths: JobPaths::default(),
-            known,
-            volatile: KnownFiles::new(),
-        }
-    }
-
-    /// Adds the devices of the job's other private in-memory file systems.
-    pub fn with_memory_devices(self, memory_devices: Arc<HashSet<u64>>) -> Files {
-        Files { memory_devices, ..self }
-    }
-
-    /// Treats these files as deleted.
-    pub fn with_copied_files(self, copied_files: Arc<HashSet<Vec<u8>>>) -> Files {
-        Files { copied_files, ..self }
-    }
-
-    /// Also looks for files outside the root directory of the process, and under other names.
-    pub fn with_names(self, names: Option<LinkFinder>) -> Files {
-        Files { names, ..self }
+    pub fn new(pid: Pid, job: JobFiles, known: KnownFiles) -> Files {
+        Files { pid, job, paths: JobPaths::default(), known, volatile: KnownFiles::new() }
     }
 
     /// Whether the content of the file at this path is transferred.
     pub fn is_copied(&self, path: &[u8]) -> bool {
-        self.copied_files.contains(path)
+        self.job.copied_files.contains(path)
     }
 
     /// Whether the job is known to be frozen.
     pub fn is_paused(&self) -> bool {
-        self.names.as_ref().is_some_and(LinkFinder::is_paused)
+        self.job.names.as_ref().is_some_and(LinkFinder::is_paused)
     }
 
     /// Whether any state may change even if the mappings don't.
@@ -113,9 +97,9 @@ impl Files {
         let mapped = fs::metadata(self.opener(mapping))?;
         let state = if mapped.file_type().is_char_device() || mapped.file_type().is_block_device() {
             FileState::Device
-        } else if self.shm.contains(&mapped.dev())
+        } else if self.job.shm.contains(&mapped.dev())
             // An unlinked file on such a device is handled like any deleted file.
-            || mapped.nlink() > 0 && self.memory_devices.contains(&mapped.dev())
+            || mapped.nlink() > 0 && self.job.memory_devices.contains(&mapped.dev())
         {
             FileState::Shm
         } else if mapped.nlink() == 0 {
@@ -153,14 +137,14 @@ impl Files {
 
     /// Translates a path of the process into the job's mount namespace. Also returns the job's init.
     fn in_job(&mut self, name: &Path) -> Option<(Pid, PathBuf)> {
-        let init = self.names.as_ref()?.init();
+        let init = self.job.names.as_ref()?.init();
         let path = self.paths.of(init, self.pid, name.as_os_str().as_bytes())?;
         Some((init, OsString::from_vec(path).into()))
     }
 
     /// Classifies a file that still has a hard link, but not under the mapping's name.
     fn find_other_link(&mut self, mapping: &Mapping, mapped: &Metadata) -> io::Result<FileState> {
-        let Some(names) = self.names.clone() else { return Ok(FileState::Deleted) };
+        let Some(names) = self.job.names.clone() else { return Ok(FileState::Deleted) };
         if !names.is_paused() && fs::read_link(self.opener(mapping))? != path(&mapping.name) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -214,9 +198,8 @@ pub struct FileMapping {
 /// Lists the distinct mappings of named files in a running process, except those on `memory_devices`. Mappings that
 /// change during the scan are skipped.
 pub fn file_mappings(pid: Pid, names: &LinkFinder, memory_devices: &HashSet<u64>) -> Vec<FileMapping> {
-    let mut files = Files::new(pid, Vec::new(), KnownFiles::new())
-        .with_memory_devices(Arc::new(memory_devices.clone()))
-        .with_names(Some(names.clone()));
+    let (memory_devices, names) = (Arc::new(memory_devices.clone()), Some(names.clone()));
+    let mut files = Files::new(pid, JobFiles { memory_devices, names, ..JobFiles::default() }, KnownFiles::new());
     let mut found = HashSet::new();
     for mapping in vm::maps(pid).unwrap_or_default().iter().filter(|mapping| mapping.name.starts_with(b"/")) {
         let (path, is_reachable) = match files.state(mapping) {
@@ -252,7 +235,7 @@ mod tests {
         let actual = vm::maps(pid).unwrap().into_iter().find(|mapping| mapping.name.ends_with(DELETED)).unwrap();
         let listed = Mapping { inode: actual.inode + 1, name: b"/srv/data".to_vec(), ..actual.clone() };
 
-        let mut files = Files::new(pid, Vec::new(), KnownFiles::new());
+        let mut files = Files::new(pid, JobFiles::default(), KnownFiles::new());
         for mapping in [&listed, &actual] {
             files.state(mapping).unwrap();
         }

@@ -97,12 +97,8 @@ impl Tracker {
         Tracker { stop, ..self }
     }
 
-    /// Copies the content of these files wherever they are mapped, because they differ on the target.
-    pub fn send_files(&mut self, paths: impl IntoIterator<Item = String>) {
-        self.send_names(paths.into_iter().map(String::into_bytes).collect());
-    }
-
-    /// Like [`Tracker::send_files`], with raw paths as the processes see them.
+    /// Copies the content of these files wherever they are mapped, because they differ on the target. The paths are those
+    /// that the processes see.
     pub fn send_names(&mut self, paths: HashSet<Vec<u8>>) {
         self.objects.copied_files = Arc::new(paths);
     }

@@ -4,9 +4,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::obstacles::blocker::{self, Blocker};
+use crate::obstacles::blocker::Blocker;
 use crate::obstacles::cause::Cause;
-use crate::obstacles::move_obstacle::MoveObstacle;
 
 /// The result of an operation on a process tree.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -14,17 +13,14 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// Why an operation on a process tree failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// [`Error::Blocked`] as text.
-    #[error("the job can't be migrated: {}", list(.0))]
-    Stays(Vec<MoveObstacle>),
-    /// [`Error::Rejected`] as text.
+    /// Like [`Error::Rejected`], for a reason that has no [`Cause`].
     #[error("the target can't restore the job: {0}")]
     Refused(String),
     /// The source found state that can't be migrated. The job can resume.
-    #[error("the job can't be migrated: {}", list(&blocker::untyped(.0)))]
+    #[error("the job can't be migrated: {}", list(.0))]
     Blocked(Vec<Blocker>),
     /// The target can't restore the job.
-    #[error("the target can't restore the job: {}", list(&blocker::untyped(.0)))]
+    #[error("the target can't restore the job: {}", list(.0))]
     Rejected(Vec<Blocker>),
     /// A thread didn't stop in time.
     #[error(
@@ -75,8 +71,8 @@ pub enum Error {
     },
 }
 
-fn list(reasons: &[MoveObstacle]) -> String {
-    reasons.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+fn list(blockers: &[Blocker]) -> String {
+    blockers.iter().map(Blocker::with_remedy).collect::<Vec<_>>().join("; ")
 }
 
 /// Why a program couldn't be started.

@@ -15,7 +15,7 @@
 //! | [`source`] | the source side of a migration: pre-copy, freeze, dump, then resume or discard |
 //! | [`target`] | the target side: create stub processes, fill their memory, restore, run |
 //! | [`preflight`] | the source's [`Offer`] and the target's checks of it |
-//! | [`obstacles`] | reasons why a job can't migrate |
+//! | `obstacles` | reasons why a job can't migrate |
 //! | `stored` | the encoded form of an offer |
 //! | [`process`] | dump and restore of processes and threads |
 //! | [`throttle`] | slows down threads that dirty memory faster than it is copied |
@@ -28,7 +28,7 @@
 //! thread that created it. No other code in the calling process may reap children with `waitpid(-1)`.
 
 pub mod files;
-pub mod obstacles;
+mod obstacles;
 mod pause_heap;
 pub mod preflight;
 pub mod process;
@@ -49,7 +49,6 @@ pub use checkpoint_model::image::layout::Layout;
 pub use checkpoint_model::image::{PREVIOUS_VERSION as PREVIOUS_IMAGE_VERSION, TreeImage, VERSION as IMAGE_VERSION};
 pub use checkpoint_model::obstacles::blocker::Blocker;
 pub use checkpoint_model::obstacles::cause::Cause;
-pub use checkpoint_model::obstacles::move_obstacle::MoveObstacle;
 pub use checkpoint_sandbox::container::files::StartFiles;
 pub use checkpoint_sandbox::container::hub::DIRECTORY as CONTAINERS_DIRECTORY;
 pub use checkpoint_sandbox::container::root::{ContainerRoot, Layers};

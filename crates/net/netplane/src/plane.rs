@@ -86,9 +86,9 @@ impl PortForwarder {
     }
 }
 
-/// A freeze in progress, from [`NetPlane::begin_freeze`] or [`NetPlane::begin_freeze_with`].
+/// A freeze in progress, from [`NetPlane::begin_freeze`].
 #[derive(Debug)]
-pub struct PendingFreeze<T = NetImage> {
+pub struct PendingFreeze<T> {
     image: Receiver<Result<T, NetError>>,
 }
 
@@ -175,7 +175,7 @@ impl NetPlane {
     /// Parks the plane and takes its image. All threads of the job must already be stopped. The plane stays parked,
     /// even on error, until [`NetPlane::resume`].
     pub fn freeze(&self) -> Result<NetImage, NetError> {
-        self.begin_freeze(false, false)?.finish()
+        self.begin_freeze(false, false, |image| image)?.finish()
     }
 
     /// Pre-copies the idle sockets among `keys` while the job runs. `reset` first discards earlier pre-copy state. This
@@ -236,12 +236,8 @@ impl NetPlane {
     ///
     /// `stays` has the effect of [`NetPlane::freeze_without_sockets`]. `changed_only` omits the sockets that are
     /// unchanged since [`NetPlane::preview`].
-    pub fn begin_freeze(&self, stays: bool, changed_only: bool) -> Result<PendingFreeze, NetError> {
-        self.begin_freeze_with(stays, changed_only, |image| image)
-    }
-
-    /// Like [`NetPlane::begin_freeze`], and lets the net thread, which is idle then, pass the image through `convert`.
-    pub fn begin_freeze_with<T: Send + 'static>(
+    /// The net thread, which is idle then, passes the image through `convert`.
+    pub fn begin_freeze<T: Send + 'static>(
         &self,
         stays: bool,
         changed_only: bool,
@@ -256,7 +252,7 @@ impl NetPlane {
     /// Like [`NetPlane::freeze`], but leaves the stack out of the image, because it stays on this node or on the job's
     /// home node.
     pub fn freeze_without_sockets(&self) -> Result<NetImage, NetError> {
-        self.begin_freeze(true, false)?.finish()
+        self.begin_freeze(true, false, |image| image)?.finish()
     }
 
     /// Makes this frozen plane the home of a job whose process now runs on another node. The stack resumes immediately,

@@ -331,8 +331,6 @@ impl<'a> ScanContext<'a> {
 
 /// The state of a dump in progress.
 pub(crate) struct DumpContext<'a> {
-    /// Whether the caller dumps unaccepted connections.
-    pub takes_unaccepted: bool,
     /// The scan and its cached lookups.
     pub view: &'a ScanContext<'a>,
     /// The memory layout, which lists the files that are transferred as shared memory.

@@ -59,7 +59,7 @@ impl Handler for Process {
 
 fn exited(seen: &ScannedFile) -> Result<Kind, DumpError> {
     let inode = seen.status.map_or(0, |status| status.inode);
-    Ok(Kind::ExitedPidfd(ExitedPidfd::new(inode, sys::process::pidfd_exit_status(seen.file()?.as_fd()))))
+    Ok(Kind::ExitedPidfd(ExitedPidfd { inode, status: sys::process::pidfd_exit_status(seen.file()?.as_fd()) }))
 }
 
 /// Whether an epoll instance of the job watches a pidfd.

@@ -47,7 +47,7 @@ fn parse(link: &[u8]) -> Option<ExitedProcFile> {
     let (process, rest) = number(link.strip_suffix(DELETED).unwrap_or(link).strip_prefix(b"/proc/")?)?;
     let thread = rest.strip_prefix(b"/task/").and_then(number);
     let path = ByteBuf::from(thread.map_or(rest, |(_, rest)| rest));
-    Some(ExitedProcFile::new(process, thread.map(|(thread, _)| thread), path))
+    Some(ExitedProcFile { process, thread: thread.map(|(thread, _)| thread), path })
 }
 
 /// The file's image, if the target can recreate it: that works in the job's own `/proc` only.

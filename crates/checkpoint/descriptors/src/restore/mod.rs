@@ -84,70 +84,50 @@ pub struct Restorer {
     spare: Spare,
 }
 
+/// The resources that the caller of a [`Restorer`] has created.
+#[derive(Debug, Default)]
+pub struct Prepared {
+    /// The fds installed before the freeze. Those that match the image are kept.
+    pub early: Early,
+    /// By index, the files that only the stubs can open: terminals, and files that refer to exited processes.
+    pub opened: HashMap<usize, OwnedFd>,
+    pub loggers: Reconnected,
+    /// The unlinked files from [`make_removed`].
+    pub removed: Vec<OwnedFd>,
+    /// Nested namespaces, by their inode on the source.
+    pub namespaces: HashMap<u64, OwnedFd>,
+    /// How far the job's CLOCK_MONOTONIC is ahead of the host's, so that timers account for the time since the dump.
+    pub clock_offset_ns: i64,
+    /// A thread that may already be started.
+    pub spare: Spare,
+}
+
 impl Restorer {
-    /// Creates a restorer for these stubs. They must share fd tables as in the image.
-    ///
-    /// # Errors
-    /// The image is inconsistent.
-    pub fn new(image: TreeDescriptors, job: &Job<'_>) -> Result<Restorer> {
+    /// Creates a restorer for these stubs, which must share fd tables as in the image. Fails if the image is
+    /// inconsistent.
+    pub fn new(image: TreeDescriptors, job: &Job<'_>, prepared: Prepared) -> Result<Restorer> {
         check(&image, job)?;
+        let Prepared { early, opened, loggers, removed, namespaces, clock_offset_ns, spare } = prepared;
         let files = image.files.iter().map(|_| None).collect();
         Ok(Restorer {
             image,
             init: job.init,
             processes: job.processes.to_vec(),
             files,
-            early: Early::default(),
+            early,
             kept_epolls: FxHashMap::default(),
             scratches: Scratches::default(),
-            loggers: Reconnected::new(),
+            loggers,
             unfinished_sockets: None,
-            opened: HashMap::new(),
-            removed: Vec::new(),
+            opened,
+            removed,
             queues: Vec::new(),
-            namespaces: HashMap::new(),
+            namespaces,
             watched: HashMap::new(),
-
-            clock_offset_ns: 0,
+            clock_offset_ns,
             streams: HashMap::new(),
-            spare: Spare::default(),
+            spare,
         })
-    }
-
-    /// Supplies the fds installed before the freeze. Those that match the image are kept.
-    pub fn with_early(self, early: Early) -> Restorer {
-        Restorer { early, ..self }
-    }
-
-    /// Supplies the files that only the stubs can open: terminals, and files that refer to exited processes.
-    pub fn with_opened(self, opened: HashMap<usize, OwnedFd>) -> Restorer {
-        Restorer { opened, ..self }
-    }
-
-    /// Supplies the sockets that were reconnected to the node's loggers.
-    pub fn with_loggers(self, loggers: Reconnected) -> Restorer {
-        Restorer { loggers, ..self }
-    }
-
-    /// Supplies the unlinked files from [`make_removed`].
-    pub fn with_removed(self, removed: Vec<OwnedFd>) -> Restorer {
-        Restorer { removed, ..self }
-    }
-
-    /// Supplies a thread that is already started.
-    pub fn with_spare(self, spare: Spare) -> Restorer {
-        Restorer { spare, ..self }
-    }
-
-    /// Supplies the nested namespaces.
-    pub fn with_namespaces(self, namespaces: HashMap<u64, OwnedFd>) -> Restorer {
-        Restorer { namespaces, ..self }
-    }
-
-    /// Sets how far the job's CLOCK_MONOTONIC is ahead of the host's, so that timers account for the time since the
-    /// dump.
-    pub fn with_clock_offset(self, clock_offset_ns: i64) -> Restorer {
-        Restorer { clock_offset_ns, ..self }
     }
 
     /// Recreates all open files and installs them in the stubs. The stubs' other fds are closed.

@@ -29,7 +29,7 @@ use sys::memory::vm::{self, DetailedMapping, Mapping, Memory};
 use crate::PAGE;
 use crate::areas::{NotAnArea, classify, describe, push_merged};
 use crate::cow::{self, Parent};
-use crate::files::{Files, KnownFiles};
+use crate::files::{Files, JobFiles, KnownFiles};
 use crate::flags::{MAPPING_COST_BYTES, SMAPS_MAX_BYTES, has_same_protection, is_protected, resident_bytes};
 use crate::shared_objects::{Mapper, Objects};
 use crate::vdso::VdsoRanges;
@@ -312,10 +312,13 @@ impl AddressSpace {
     fn take_mappings(&mut self, mappings: Vec<Mapping>, objects: &mut Objects, frozen: bool) -> io::Result<bool> {
         // During the pause, reuse the file states from the last pre-copy round.
         let known = if frozen { std::mem::take(&mut self.files) } else { KnownFiles::new() };
-        let mut files = Files::new(self.process.pid, objects.shm.clone(), known)
-            .with_names(objects.names.clone())
-            .with_copied_files(Arc::clone(&objects.copied_files))
-            .with_memory_devices(Arc::clone(&objects.memory_devices));
+        let job = JobFiles {
+            shm: objects.shm.clone(),
+            memory_devices: Arc::clone(&objects.memory_devices),
+            copied_files: Arc::clone(&objects.copied_files),
+            names: objects.names.clone(),
+        };
+        let mut files = Files::new(self.process.pid, job, known);
         self.code = VdsoRanges::find(self.process.pid, &mappings, self.code);
         self.is_complete = true;
         let listed = if self.uses_soft_dirty() { mappings.clone() } else { Vec::new() };

@@ -219,12 +219,6 @@ pub struct ExitedPidfd {
     pub status: Option<i32>,
 }
 
-impl ExitedPidfd {
-    pub fn new(inode: u64, status: Option<i32>) -> Self {
-        Self { inode, status }
-    }
-}
-
 /// See [`Kind::ExitedProcFile`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitedProcFile {
@@ -234,12 +228,6 @@ pub struct ExitedProcFile {
     pub thread: Option<u32>,
     /// The rest of its path: empty, or starting with a slash.
     pub path: ByteBuf,
-}
-
-impl ExitedProcFile {
-    pub fn new(process: u32, thread: Option<u32>, path: ByteBuf) -> Self {
-        Self { process, thread, path }
-    }
 }
 
 /// A file of `/proc/PID/ns`.
@@ -732,12 +720,6 @@ pub struct LoggerConnection {
     pub paths: Vec<ByteBuf>,
     /// Data to send first on the new connection.
     pub header: ByteBuf,
-}
-
-impl LoggerConnection {
-    pub fn new(process: u32, user: (u32, u32), paths: Vec<ByteBuf>, header: ByteBuf) -> Self {
-        Self { socket: 0, process, user, paths, header }
-    }
 }
 
 /// A connection to a Unix socket that waits to be accepted.

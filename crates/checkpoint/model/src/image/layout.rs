@@ -46,12 +46,6 @@ pub struct Zombie {
     pub exit_signal: i32,
 }
 
-impl Zombie {
-    pub fn new(process: u32, parent: u32, session: u32, exit_signal: i32) -> Self {
-        Self { process, parent, session, exit_signal }
-    }
-}
-
 impl Layout {
     /// Decodes the output of `rmp_serde::to_vec_named`.
     ///

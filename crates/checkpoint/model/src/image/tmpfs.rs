@@ -14,12 +14,6 @@ pub struct TmpfsImage {
     pub entries: Vec<Entry>,
 }
 
-impl TmpfsImage {
-    pub fn new(device: (u32, u32), entries: Vec<Entry>) -> Self {
-        Self { device, entries }
-    }
-}
-
 /// A file, directory or other node in a tmpfs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
@@ -47,12 +41,6 @@ pub struct Details {
     pub accessed_ns: i64,
     /// Extended attributes, among them ACLs.
     pub attributes: Vec<(ByteBuf, ByteBuf)>,
-}
-
-impl Details {
-    pub fn new(inode: u64, accessed_ns: i64, attributes: Vec<(ByteBuf, ByteBuf)>) -> Self {
-        Self { inode, accessed_ns, attributes }
-    }
 }
 
 /// The type and contents of an [`Entry`].

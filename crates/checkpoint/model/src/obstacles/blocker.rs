@@ -3,7 +3,6 @@
 use std::fmt;
 
 use crate::obstacles::cause::Cause;
-use crate::obstacles::move_obstacle::MoveObstacle;
 
 /// One resource of one process that prevents a migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +25,15 @@ impl Blocker {
     pub fn process(pid: u32, cause: Cause) -> Blocker {
         Blocker::new(pid, "process", cause)
     }
+
+    /// The message, followed by what the user can do about it.
+    pub fn with_remedy(&self) -> String {
+        match self.cause.remedy() {
+            Some(remedy) => format!("{self}; {remedy}"),
+            None if self.cause.is_transient() => format!("{self}; try again"),
+            None => self.to_string(),
+        }
+    }
 }
 
 /// Formats the process, the resource and the cause, without a remedy.
@@ -33,21 +41,4 @@ impl fmt::Display for Blocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "process {}: {}: {}", self.pid, self.what, self.cause)
     }
-}
-
-/// The text includes the remedy. Daemons of earlier releases recognize a transient cause by "try again".
-impl From<&Blocker> for MoveObstacle {
-    fn from(Blocker { pid, what, cause }: &Blocker) -> MoveObstacle {
-        let why = match cause.remedy() {
-            Some(remedy) => format!("{cause}; {remedy}"),
-            None if cause.is_transient() => format!("{cause}; try again"),
-            None => cause.to_string(),
-        };
-        MoveObstacle::new(*pid, what, why)
-    }
-}
-
-/// Converts blockers to their text form.
-pub fn untyped(blockers: &[Blocker]) -> Vec<MoveObstacle> {
-    blockers.iter().map(MoveObstacle::from).collect()
 }

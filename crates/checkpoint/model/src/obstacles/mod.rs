@@ -4,8 +4,6 @@
 //! | --- | --- |
 //! | [`cause`] | the causes, with their messages, codes and remedies |
 //! | [`blocker`] | a cause with the process and file descriptor that it applies to |
-//! | [`move_obstacle`] | an obstacle as text |
 
 pub mod blocker;
 pub mod cause;
-pub mod move_obstacle;

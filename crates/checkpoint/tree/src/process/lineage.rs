@@ -27,7 +27,7 @@ impl Lineage {
         let zombie = |process: u32| {
             let stat = inside.proc.stat(Task::Process(process)).ok()?;
             // A process that is being reaped reports session 0.
-            let zombie = Zombie::new(process, stat.parent, stat.session, stat.exit_signal);
+            let zombie = Zombie { process, parent: stat.parent, session: stat.session, exit_signal: stat.exit_signal };
             (stat.is_zombie() && stat.parent != 0 && stat.session != 0).then_some(zombie)
         };
         let others = inside.processes()?.into_iter().filter(|process| !known.contains(process));

@@ -151,8 +151,7 @@ impl Source {
             deadline: self.deadline,
             incremental: self.incremental.as_mut(),
         };
-        let mut descriptors =
-            checkpoint_descriptors::dump_for(&job, external, layout, &mut self.epolls, batches, known, true)?;
+        let mut descriptors = checkpoint_descriptors::dump(&job, external, layout, &mut self.epolls, batches, known)?;
         checkpoint_descriptors::adjust_timer_clocks(&mut descriptors, self.inside.clock_offsets.monotonic_ns);
 
         self.names = checkpoint_descriptors::names_for_the_move(&descriptors);

@@ -36,8 +36,7 @@ use checkpoint_model::image::PosixTimer;
 use checkpoint_model::image::layout::{Layout, Zombie};
 use checkpoint_model::image::namespaces::Namespaces;
 use checkpoint_model::job::TrackedProcess;
-use checkpoint_model::obstacles::blocker::{self, Blocker};
-use checkpoint_model::obstacles::move_obstacle::MoveObstacle;
+use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::ranges::SpanSet;
 use checkpoint_sandbox::freeze;
 use checkpoint_sandbox::mounts::tmpfs;
@@ -218,11 +217,6 @@ impl Source {
     /// job in which they will be killed before a migration; such a `Source` can't dump the job.
     pub fn ignore_sessions(&mut self, sessions: Vec<u32>) {
         self.inside.ignored_sessions = sessions;
-    }
-
-    /// [`Source::blockers`] as text.
-    pub fn obstacles(&mut self, external: &dyn External) -> Result<Vec<MoveObstacle>> {
-        Ok(blocker::untyped(&self.blockers(external)?))
     }
 
     /// Finds the obstacles to migrating the job. Only a job that may use Landlock or keyrings is briefly stopped.

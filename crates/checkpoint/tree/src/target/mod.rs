@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use checkpoint_descriptors::job::{Job, Process};
 use checkpoint_descriptors::readiness;
-use checkpoint_descriptors::{Early, Preview, Restorer};
+use checkpoint_descriptors::{Early, Prepared, Preview, Restorer};
 use checkpoint_memory::sink::MemoryChunk;
 use checkpoint_memory::{Filler, Placement};
 use checkpoint_model::error::{Error, Result};
@@ -432,13 +432,16 @@ impl Target {
         };
 
         opened.extend(exited::open(&descriptors, &image.processes, &mut self.stubs)?);
-        let restorer = Restorer::new(descriptors, &job)?
-            .with_opened(opened)
-            .with_removed(removed)
-            .with_spare(std::mem::take(&mut self.spare));
-        let restorer =
-            restorer.with_namespaces(namespaces).with_clock_offset(self.stubs.inside.clock_offsets.monotonic_ns);
-        let mut restorer = restorer.with_early(std::mem::take(&mut self.early)).with_loggers(loggers);
+        let prepared = Prepared {
+            early: std::mem::take(&mut self.early),
+            opened,
+            loggers,
+            removed,
+            namespaces,
+            clock_offset_ns: self.stubs.inside.clock_offsets.monotonic_ns,
+            spare: std::mem::take(&mut self.spare),
+        };
+        let mut restorer = Restorer::new(descriptors, &job, prepared)?;
         let filler = &self.filler;
         let mut objects = |device: (u32, u32), inode: u64| {
             filler.object(device, inode).and_then(|object| object.try_clone_to_owned().ok())

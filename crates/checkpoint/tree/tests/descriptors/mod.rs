@@ -153,7 +153,7 @@ fn unsupported_fds_are_reported_as_obstacles() {
             continue;
         }
         let found = found.unwrap_or_else(|| panic!("nothing about {what}: {reasons:#?}"));
-        assert!(found.why.contains(words), "{found}");
+        assert!(found.with_remedy().contains(words), "{found}");
     }
 }
 

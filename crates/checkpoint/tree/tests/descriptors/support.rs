@@ -7,11 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use checkpoint::{External, ExternalKey, Layout, MoveObstacle};
+use checkpoint::{Blocker, External, ExternalKey, Layout};
 use checkpoint_descriptors as descriptors;
-use checkpoint_descriptors::Restorer;
 use checkpoint_descriptors::job::{Job, Process, SyscallInjector};
+use checkpoint_descriptors::{Known, NodeConnections, Prepared, Restorer};
+use checkpoint_model::deadline::Deadline;
 use checkpoint_model::image::descriptors::{Kind, OpenFile, TreeDescriptors};
+use checkpoint_sandbox::files::hard_links::LinkFinder;
 use sys::Pid;
 use sys::inject::{Region, Results, SyscallBatch};
 use sys::ptrace::{Seized, Stopped};
@@ -168,15 +170,17 @@ impl Tree {
         Job { init: self.processes[0].pid, processes: &self.processes }
     }
 
-    pub fn obstacles(&self, external: &dyn External) -> Vec<MoveObstacle> {
-        descriptors::obstacles(&self.job(), external).expect("they can be found")
+    pub fn obstacles(&self, external: &dyn External) -> Vec<Blocker> {
+        descriptors::blockers(&self.job(), external, &NodeConnections::default()).expect("they can be found")
     }
 
     pub fn dump(&mut self, external: &dyn External) -> checkpoint::Result<TreeDescriptors> {
         let processes = self.processes.clone();
         let job = Job { init: processes[0].pid, processes: &processes };
+        let names = LinkFinder::of(job.init);
+        let known = Known { queues: None, names, connections: None, deadline: Deadline::default(), incremental: None };
         // The test has closed its end of each program's stdout, so that is a pipe without a reader.
-        descriptors::dump(&job, external, &Layout::default(), &mut [], self)
+        descriptors::dump(&job, external, &Layout::default(), &mut [], self, known)
     }
 
     pub fn restore(
@@ -184,7 +188,7 @@ impl Tree {
         image: TreeDescriptors,
         externals: &mut dyn FnMut(ExternalKey) -> io::Result<OwnedFd>,
     ) -> Restorer {
-        let mut restorer = Restorer::new(image, &self.job()).expect("the image is sound");
+        let mut restorer = Restorer::new(image, &self.job(), Prepared::default()).expect("the image is sound");
         restorer.place(self, externals, &mut |_, _| None).expect("it can be restored");
         restorer
     }

@@ -122,7 +122,7 @@ impl Disks {
     pub fn begin(&self, prepare: impl FnOnce(&mut Source)) -> Result<Migration, Box<dyn Error>> {
         let mut source = self.attach()?;
         prepare(&mut source);
-        let obstacles = source.obstacles(&self.job.streams)?;
+        let obstacles = source.blockers(&self.job.streams)?;
         ensure!(obstacles.is_empty(), "{obstacles:?}");
         let offer = source.offer()?;
         self.accept(source, &offer)

@@ -260,7 +260,7 @@ fn name_not_found() -> Outcome {
 
     disks.execute("memory = mapped(f'/proc/self/fd/{file}', RW, SHARED)")?;
     let obstacles = disks.job.obstacles()?;
-    ensure!(obstacles.len() == 1 && obstacles[0].why.contains("wasn't found"), "{obstacles:?}");
+    ensure!(obstacles.len() == 1 && obstacles[0].with_remedy().contains("wasn't found"), "{obstacles:?}");
 
     // A file that is open read-only is transferred by content, regardless of its size.
     disks.execute("unmap(memory)\nreader = os.open(f'/proc/self/fd/{file}', os.O_RDONLY)\nos.close(file)")?;

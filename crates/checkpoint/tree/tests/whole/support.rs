@@ -222,8 +222,8 @@ impl Job {
     }
 
     /// The job's obstacles to migration.
-    pub fn obstacles(&self) -> Result<Vec<checkpoint::MoveObstacle>, Box<dyn std::error::Error>> {
-        Ok(Source::attach(&self.sandbox)?.obstacles(&self.streams)?)
+    pub fn obstacles(&self) -> Result<Vec<checkpoint::Blocker>, Box<dyn std::error::Error>> {
+        Ok(Source::attach(&self.sandbox)?.blockers(&self.streams)?)
     }
 
     /// Runs a migration up to the commit, and then aborts it.
@@ -269,7 +269,7 @@ impl Job {
         let obstacles = self.obstacles()?;
         let mut source = Source::attach(&self.sandbox)?;
         if !obstacles.is_empty() {
-            return Err(checkpoint::Error::Stays(obstacles).into());
+            return Err(checkpoint::Error::Blocked(obstacles).into());
         }
         let mut offer = source.offer()?;
         if self.to_other_kernel {

@@ -326,7 +326,7 @@ fn sessions() -> Outcome {
 fn obstacles() -> Outcome {
     let mut job = start()?;
     let obstacles = |job: &Job| -> Result<String, Box<dyn Error>> {
-        Ok(job.obstacles()?.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
+        Ok(job.obstacles()?.iter().map(checkpoint::Blocker::with_remedy).collect::<Vec<_>>().join("; "))
     };
     run(&mut job, &["m = os.open('/dev/ptmx', os.O_RDWR | os.O_NOCTTY)"])?;
     let error = job.migrate(Precopy::None).err().ok_or("it moved")?.to_string();

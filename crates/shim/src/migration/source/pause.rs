@@ -201,7 +201,7 @@ impl Driver {
             return Done::Failed(self.overdue());
         }
         let (stays, due) = (self.sockets == SocketPlacement::Home, self.pause.image_due);
-        let net = match self.job.plane.begin_freeze_with(stays, self.precopied, move |image| image.encode_before(due)) {
+        let net = match self.job.plane.begin_freeze(stays, self.precopied, move |image| image.encode_before(due)) {
             Ok(net) => net,
             Err(error) => return failed(error_chain(&error)),
         };

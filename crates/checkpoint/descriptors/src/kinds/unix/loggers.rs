@@ -41,7 +41,7 @@ const HEADER: [(&str, &str); 7] = [
 /// The reconnected sockets, by index.
 pub(crate) type Reconnected = BTreeMap<usize, OwnedFd>;
 
-/// Describes a connection to a logger, without its index.
+/// Describes a connection to a logger. The caller sets the index of its socket.
 pub(super) fn describe(
     seen: &ScannedFile,
     socket: &UnixSocket,
@@ -65,7 +65,13 @@ pub(super) fn describe(
         header = stream_header(&saved);
     }
     let paths = paths.into_iter().map(|path| ByteBuf::from(path.into_os_string().into_vec())).collect();
-    Ok(LoggerConnection::new(seen.process, (status.uids[1], status.gids[1]), paths, ByteBuf::from(header)))
+    Ok(LoggerConnection {
+        socket: 0,
+        process: seen.process,
+        user: (status.uids[1], status.gids[1]),
+        paths,
+        header: header.into(),
+    })
 }
 
 /// The header of a stdout stream, from the state that journald has saved.

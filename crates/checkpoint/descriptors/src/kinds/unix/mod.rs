@@ -14,7 +14,9 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 
-use checkpoint_model::image::descriptors::{Kind, SocketFile, Unaccepted, UnixImage, UnixMessage, UnixName, UnixState};
+use checkpoint_model::image::descriptors::{
+    Kind, LoggerConnection, SocketFile, Unaccepted, UnixImage, UnixMessage, UnixName, UnixState,
+};
 use checkpoint_model::obstacles::cause::{Cause, UnixAddress};
 use serde_bytes::ByteBuf;
 use sys::socket::diag::{self, Name, UnixSocket};
@@ -90,9 +92,7 @@ impl Handler for Unix {
         let socket = dump.sockets.get(&inode).copied().ok_or(DumpError::Blocked(Cause::DescriptorChanged))?;
         let is_detached = outside.is_some();
         if let (Some(known), Some(Outside::Logger(paths))) = (known, outside) {
-            let mut logger = loggers::describe(seen, known, paths, dump.view)?;
-            logger.socket = socket;
-            dump.image.loggers.push(logger);
+            dump.image.loggers.push(LoggerConnection { socket, ..loggers::describe(seen, known, paths, dump.view)? });
         }
         let queue = dump.queues.remove(&index).unwrap_or_default();
         let image = image(seen, inode, queue, is_detached, dump)?;
@@ -198,11 +198,6 @@ fn image(
         None => return Err(DumpError::Blocked(Cause::DescriptorChanged)),
     };
     let state = if is_detached { UnixState::Orphaned } else { state(socket, inode, dump)? };
-    // A client that has closed its socket may have left data.
-    let has_unread = socket.waiting.contains(&0) || state == UnixState::Waiting && socket::send_memory(fd)? > 0;
-    if has_unread && !dump.takes_unaccepted {
-        return Err(DumpError::Blocked(Cause::UnixConnectionUnaccepted));
-    }
     let reset = state == UnixState::Orphaned && fd::readiness(fd, 0)? & libc::POLLERR != 0;
     let queue = match state {
         UnixState::Listening { .. } => Vec::new(),

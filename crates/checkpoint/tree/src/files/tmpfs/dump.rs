@@ -89,7 +89,7 @@ pub(crate) fn dump(
         let entries = entries(own, &mut known, sent, deadline).map_err(unreadable(own))?;
         match own.is_shm() {
             true => shm = entries,
-            false => given.push(TmpfsImage::new(fd::device_numbers(own.device), entries)),
+            false => given.push(TmpfsImage { device: fd::device_numbers(own.device), entries }),
         }
     }
     Ok((shm, given))
@@ -122,9 +122,9 @@ fn entries(own: &OwnTmpfs, known: &mut HashSet<Identity>, sent: &Sent, deadline:
 
 fn details(full: &Path, metadata: &Metadata) -> io::Result<Details> {
     let attributes = inodes::attributes_at(full.as_os_str())?;
-    Ok(Details::new(
-        metadata.ino(),
-        metadata.atime().saturating_mul(1_000_000_000).saturating_add(metadata.atime_nsec()),
-        attributes.into_iter().map(|(name, value)| (ByteBuf::from(name), ByteBuf::from(value))).collect(),
-    ))
+    Ok(Details {
+        inode: metadata.ino(),
+        accessed_ns: metadata.atime().saturating_mul(1_000_000_000).saturating_add(metadata.atime_nsec()),
+        attributes: attributes.into_iter().map(|(name, value)| (ByteBuf::from(name), ByteBuf::from(value))).collect(),
+    })
 }
