@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::ports::Claim;
+use super::ports::BindRequest;
 use super::socket::{Kind, Socket};
 use super::{Flow, Stack};
 use crate::tcp::Env;
@@ -73,7 +73,7 @@ impl Stack {
         if !host.is_unspecified() && !self.is_looped(host) && !socket.options.free_bind {
             return Err(SocketError::AddressNotAvailable);
         }
-        let claim = Claim {
+        let claim = BindRequest {
             address: SocketAddr::new(host, address.port()),
             v6only: socket.options.v6only,
             reuse_address: reuse.address,
@@ -91,7 +91,7 @@ impl Stack {
     }
 
     /// Checks `claim` for conflicts and returns the address to bind, choosing an ephemeral port for port 0.
-    fn claim_port(&mut self, slot: u32, claim: Claim) -> Result<SocketAddr> {
+    fn claim_port(&mut self, slot: u32, claim: BindRequest) -> Result<SocketAddr> {
         if claim.address.port() != 0 {
             let taken = self.ports.conflicts(&self.sockets, &claim, slot);
             return if taken { Err(SocketError::AddressInUse) } else { Ok(claim.address) };
@@ -104,7 +104,7 @@ impl Stack {
                     continue;
                 }
                 let address = SocketAddr::new(claim.address.ip(), port);
-                if !self.ports.conflicts(&self.sockets, &Claim { address, ..claim }, slot) {
+                if !self.ports.conflicts(&self.sockets, &BindRequest { address, ..claim }, slot) {
                     return Ok(address);
                 }
             }
@@ -146,7 +146,7 @@ impl Stack {
         let Some(address) = socket.bound else {
             return Err(SocketError::InvalidArgument);
         };
-        let claim = Claim {
+        let claim = BindRequest {
             address,
             v6only: socket.options.v6only,
             reuse_address: socket.options.reuse_address,

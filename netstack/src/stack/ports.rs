@@ -33,7 +33,7 @@ pub(crate) struct Ports {
 
 /// A request to bind to an address or listen on it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Claim {
+pub(crate) struct BindRequest {
     pub(crate) address: SocketAddr,
     pub(crate) v6only: bool,
     pub(crate) reuse_address: bool,
@@ -92,7 +92,7 @@ impl Ports {
 
     /// Whether `claim` conflicts with a user of the port other than the socket `except` (Linux:
     /// `inet_csk_bind_conflict`).
-    pub(crate) fn conflicts(&self, sockets: &Slab<Socket>, claim: &Claim, except: u32) -> bool {
+    pub(crate) fn conflicts(&self, sockets: &Slab<Socket>, claim: &BindRequest, except: u32) -> bool {
         let Some(entry) = self.ports.get(&claim.address.port()) else {
             return false;
         };

@@ -13,7 +13,7 @@ use sys::libc;
 
 /// An entry of the baseline, which is sorted by process and fd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct BaselineEntry {
     pub process: u32,
     pub number: RawFd,
     pub key: ExternalKey,
@@ -30,7 +30,7 @@ pub struct Watch {
     pub data: u64,
 }
 
-impl Entry {
+impl BaselineEntry {
     /// F_GETFL.
     pub fn flags(&self) -> i32 {
         libc::O_RDWR | if self.nonblocking { libc::O_NONBLOCK } else { 0 }
@@ -42,13 +42,13 @@ pub(crate) fn is_edge_triggered(events: u32) -> bool {
 }
 
 /// Adds omitted sockets to an image whose indexes are in range.
-pub(crate) fn expand(image: &mut TreeDescriptors, entries: &[Entry]) -> Result<()> {
+pub(crate) fn expand(image: &mut TreeDescriptors, entries: &[BaselineEntry]) -> Result<()> {
     let TreeDescriptors { tables, files, .. } = image;
     for own in entries.chunk_by(|one, next| one.process == next.process) {
         let process = own[0].process;
         let table = tables.iter_mut().find(|table| table.processes == [process]).ok_or_else(|| conflict(process))?;
         let mut added = Vec::with_capacity(own.len());
-        for entry @ &Entry { number, close_on_exec, .. } in own {
+        for entry @ &BaselineEntry { number, close_on_exec, .. } in own {
             let file = u32::try_from(files.len()).map_err(|_| conflict(process))?;
             files.push(OpenFile { flags: entry.flags(), kind: Kind::External(entry.key), owner: None });
             added.push(Slot { number, file, close_on_exec });

@@ -185,7 +185,7 @@ pub fn dump(
 }
 
 fn tables(scan: &Scan) -> Vec<Table> {
-    let slot = |entry: &scan::Entry| Slot {
+    let slot = |entry: &scan::TableEntry| Slot {
         number: entry.number,
         file: index32(entry.file),
         close_on_exec: entry.flags.is_some_and(|flags| flags & libc::O_CLOEXEC != 0),

@@ -13,7 +13,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use sys::fd_tables::{self, Descriptor, Id};
 use sys::libc;
 
-use crate::baseline::{self, Entry, Watch};
+use crate::baseline::{self, BaselineEntry, Watch};
 use crate::fd_query::{self, FdStatus};
 use crate::job::Process;
 use crate::kinds::index32;
@@ -27,7 +27,7 @@ const DESCRIPTORS_MIN: usize = 128;
 #[derive(Debug)]
 pub struct Incremental {
     reader: fd_tables::Reader,
-    baseline: Vec<Entry>,
+    baseline: Vec<BaselineEntry>,
     /// Whether the dump must compare its result with a full scan.
     pub(crate) verifies: bool,
     /// The state of each entry, if the dump has omitted the unchanged ones.
@@ -63,7 +63,7 @@ impl Incremental {
     }
 
     /// Makes the previewed sockets of a running job the baseline.
-    pub fn set_baseline(&mut self, processes: &[Process], previews: &[Preview]) -> &[Entry] {
+    pub fn set_baseline(&mut self, processes: &[Process], previews: &[Preview]) -> &[BaselineEntry] {
         self.baseline.clear();
         for &Process { process, pid } in processes {
             let own = previews.iter().filter(|preview| preview.process == process);
@@ -78,7 +78,7 @@ impl Incremental {
             }
             let entry = |Descriptor { number, close_on_exec, flags, .. }| {
                 let (nonblocking, watch) = (flags & libc::O_NONBLOCK != 0, watches.get(&number).copied());
-                Some(Entry { process, number, key: *keys.get(&number)?, close_on_exec, nonblocking, watch })
+                Some(BaselineEntry { process, number, key: *keys.get(&number)?, close_on_exec, nonblocking, watch })
             };
             self.baseline.extend(self.reader.descriptors(pid).unwrap_or_default().into_iter().filter_map(entry));
         }
@@ -161,7 +161,7 @@ impl Incremental {
 
     /// See [`BaselineDifference::pending`].
     pub fn pending(&self) -> Option<Vec<u32>> {
-        let edge_triggered = |(index, (entry, state)): (u32, (&Entry, &State))| match state {
+        let edge_triggered = |(index, (entry, state)): (u32, (&BaselineEntry, &State))| match state {
             State::Unchanged { watch } if baseline::is_edge_triggered(entry.watch?.events) => Some((index, (*watch)?)),
             _ => None,
         };
@@ -199,7 +199,7 @@ impl Listing {
     }
 }
 
-fn is_equal(entry: &Entry, process: u32, now: &Descriptor, external: &dyn External) -> bool {
+fn is_equal(entry: &BaselineEntry, process: u32, now: &Descriptor, external: &dyn External) -> bool {
     (entry.process, entry.number, entry.close_on_exec, entry.flags())
         == (process, now.number, now.close_on_exec, now.flags)
         && !now.may_have_owner

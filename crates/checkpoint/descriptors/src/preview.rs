@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::{Pid, libc};
 
-use crate::baseline::{Entry, is_edge_triggered};
+use crate::baseline::{BaselineEntry, is_edge_triggered};
 use crate::epoll_info::{self, EpollInfo};
 use crate::job::Job;
 use crate::kinds::{ScanContext, epoll};
@@ -69,14 +69,14 @@ pub struct Early {
     /// Epoll instances, with their watches by fd.
     pub epolls: FxHashMap<(u32, RawFd), FxHashMap<RawFd, (u32, u64)>>,
     /// The source's [baseline](crate::baseline).
-    pub(crate) baseline: Vec<(Entry, Standing)>,
+    pub(crate) baseline: Vec<(BaselineEntry, Settlement)>,
     /// The socket pairs for the remaining fds, by job PID.
     pub(crate) pairs: FxHashMap<u32, StubPair>,
 }
 
 /// The state of a baseline's socket on the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum Settlement {
     /// If it is installed, [`Early::slots`] and [`Early::epolls`] list it.
     Unsettled,
     /// It is installed as its entry describes, and listed nowhere else.
@@ -106,7 +106,10 @@ impl Early {
     pub fn settled(&self, process: u32) -> impl Iterator<Item = RawFd> {
         let start = self.baseline.partition_point(|(entry, _)| entry.process < process);
         let end = self.baseline.partition_point(|(entry, _)| entry.process <= process);
-        self.baseline[start..end].iter().filter(|(_, standing)| *standing == Standing::Settled).map(|(it, _)| it.number)
+        self.baseline[start..end]
+            .iter()
+            .filter(|(_, standing)| *standing == Settlement::Settled)
+            .map(|(it, _)| it.number)
     }
 
     /// Whether the epoll instance with this job PID and fd has an edge-triggered watch.
@@ -119,7 +122,7 @@ impl Early {
 
     /// The keys of the installed sockets.
     pub fn keys(&self) -> impl Iterator<Item = ExternalKey> {
-        let settled = self.baseline.iter().filter(|(_, standing)| *standing == Standing::Settled);
+        let settled = self.baseline.iter().filter(|(_, standing)| *standing == Settlement::Settled);
         self.slots.values().copied().chain(settled.map(|(entry, _)| entry.key))
     }
 
@@ -127,8 +130,8 @@ impl Early {
     pub fn retain(&mut self, is_kept: impl Fn(ExternalKey) -> bool) {
         self.slots.retain(|_, key| is_kept(*key));
         for (entry, standing) in &mut self.baseline {
-            if *standing == Standing::Settled && !is_kept(entry.key) {
-                *standing = Standing::Discarded;
+            if *standing == Settlement::Settled && !is_kept(entry.key) {
+                *standing = Settlement::Discarded;
             }
         }
     }
@@ -139,7 +142,7 @@ impl Early {
         self.epolls.retain(|place, _| place.0 != process);
         self.pairs.remove(&process);
         let own = self.baseline.iter_mut().filter(|(entry, _)| entry.process == process);
-        own.for_each(|(_, standing)| *standing = Standing::Unsettled);
+        own.for_each(|(_, standing)| *standing = Settlement::Unsettled);
     }
 }
 
@@ -166,7 +169,7 @@ pub fn preview(job: &Job<'_>, external: &dyn External, most: usize) -> Result<(V
     let mut visited = FxHashSet::default();
     for table in &scan.tables {
         let [process] = table.processes[..] else { continue };
-        let slot = |entry: &scan::Entry| {
+        let slot = |entry: &scan::TableEntry| {
             let key = view.key(&scan.files[entry.file]).filter(|key| matches!(key, ExternalKey::Socket(_)))?;
             (uses[entry.file] == 1).then_some((entry.number, key))
         };
@@ -193,7 +196,7 @@ pub fn preview(job: &Job<'_>, external: &dyn External, most: usize) -> Result<(V
 fn watches(
     scan: &scan::Scan,
     table: &scan::ScannedTable,
-    entry: &scan::Entry,
+    entry: &scan::TableEntry,
     numbers: &FxHashSet<RawFd>,
 ) -> Vec<(RawFd, u32, u64)> {
     let seen = &scan.files[entry.file];

@@ -181,7 +181,7 @@ impl FdInfo {
 
 /// An entry of an fd table.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Entry {
+pub(crate) struct TableEntry {
     /// The fd.
     pub number: RawFd,
     /// Index of the open file in [`Scan::files`].
@@ -196,7 +196,7 @@ pub(crate) struct ScannedTable {
     /// The processes that share the table. The first is the one that was scanned.
     pub processes: Vec<Process>,
     /// The entries, in ascending fd order.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<TableEntry>,
 }
 
 /// All descriptors of a job.
@@ -406,7 +406,7 @@ pub(crate) fn group(listed: Vec<ListedTable>, observed: Vec<Vec<ScannedFd>>) -> 
                     }
                 }
             };
-            entries.push(Entry { number, file, flags: None });
+            entries.push(TableEntry { number, file, flags: None });
         }
         scan.tables.push(ScannedTable { processes: table.processes, entries });
     }

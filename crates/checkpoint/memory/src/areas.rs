@@ -14,14 +14,14 @@ use crate::files::{FileState, Files, JobFiles, KnownFiles};
 
 /// A mapping that can't be migrated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Obstacle {
+pub struct MappingObstacle {
     /// The mapping: its addresses, and its name if it has one.
     pub what: String,
     /// The reason.
     pub why: &'static str,
 }
 
-impl fmt::Display for Obstacle {
+impl fmt::Display for MappingObstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.what, self.why)
     }
@@ -31,8 +31,8 @@ impl fmt::Display for Obstacle {
 ///
 /// # Errors
 /// `/proc/PID/smaps` can't be read.
-pub fn obstacles(pid: Pid) -> io::Result<Vec<Obstacle>> {
-    Ok(unsupported(pid)?.into_iter().map(|(what, kind)| Obstacle { what, why: kind.message() }).collect())
+pub fn obstacles(pid: Pid) -> io::Result<Vec<MappingObstacle>> {
+    Ok(unsupported(pid)?.into_iter().map(|(what, kind)| MappingObstacle { what, why: kind.message() }).collect())
 }
 
 /// Like [`obstacles`], with typed causes. `process` is the job PID.
@@ -44,7 +44,7 @@ fn unsupported(pid: Pid) -> io::Result<Vec<(String, UnsupportedMemory)>> {
     let mut files = Files::new(pid, JobFiles::default(), KnownFiles::new());
     let mut obstacles = Vec::new();
     for detailed in vm::detailed_maps(pid)? {
-        if let Err(NotAnArea::Obstacle(why)) = classify(&detailed, &mut files) {
+        if let Err(NotAnArea::MappingObstacle(why)) = classify(&detailed, &mut files) {
             obstacles.push((describe(&detailed.mapping), why));
         }
     }
@@ -66,7 +66,7 @@ pub(crate) enum NotAnArea {
     /// The mapping is skipped: `[vsyscall]`, or a packet socket's ring, which is restored with its fd.
     Nothing,
     /// The mapping can't be migrated.
-    Obstacle(UnsupportedMemory),
+    MappingObstacle(UnsupportedMemory),
     /// The mapping was removed or changed during the scan.
     Vanished,
 }
@@ -128,7 +128,7 @@ pub(crate) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
         return Ok(Classified { area, object: None });
     }
     if let Some(why) = obstacle(detailed) {
-        return Err(NotAnArea::Obstacle(why));
+        return Err(NotAnArea::MappingObstacle(why));
     }
     if detailed.has(b"ht") && !mapping.shared {
         area.backing = Backing::HugePages { page_size: detailed.page_size };
@@ -154,12 +154,12 @@ pub(crate) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
     } else {
         let deleted = || ObjectKind::Deleted(name.strip_suffix(b" (deleted)").unwrap_or(name).to_vec());
         match files.state(mapping).map_err(|_| NotAnArea::Vanished)? {
-            FileState::Device => return Err(NotAnArea::Obstacle(UnsupportedMemory::Device)),
+            FileState::Device => return Err(NotAnArea::MappingObstacle(UnsupportedMemory::Device)),
             FileState::Shm => ObjectKind::Shm,
             // Copying the content would detach the mapping from its file. A running job may be in the middle of a
             // rename.
             FileState::Unreachable if writable && files.is_paused() => {
-                return Err(NotAnArea::Obstacle(UnsupportedMemory::NameNotFound));
+                return Err(NotAnArea::MappingObstacle(UnsupportedMemory::NameNotFound));
             }
             FileState::Unreachable if writable => return Err(NotAnArea::Vanished),
             FileState::Deleted | FileState::Unreachable => deleted(),
@@ -312,7 +312,7 @@ mod tests {
     fn backing(detailed: &DetailedMapping) -> Result<Backing, &'static str> {
         match classify(detailed, &mut Files::new(own(), JobFiles::default(), KnownFiles::new())) {
             Ok(classified) => Ok(classified.area.backing),
-            Err(NotAnArea::Obstacle(why)) => Err(why.message()),
+            Err(NotAnArea::MappingObstacle(why)) => Err(why.message()),
             Err(other) => panic!("{other:?}"),
         }
     }

@@ -62,7 +62,7 @@ pub mod vdso;
 
 pub use crate::sink::reader::UnreadBatch;
 pub use areas::blockers;
-pub use areas::{Obstacle, obstacles};
+pub use areas::{MappingObstacle, obstacles};
 pub use files::{FileMapping, file_mappings};
 pub use filler::Filler;
 pub use flags::may_lose_protection;

@@ -23,7 +23,7 @@ pub struct Inbox {
 
 /// The one message in an [`Inbox`]. Dropping it withdraws the message.
 #[derive(Debug)]
-pub struct Offer {
+pub struct OfferedFds {
     inbox: Inbox,
     count: usize,
 }
@@ -43,20 +43,20 @@ impl Inbox {
     }
 
     /// Offers at most [`socket::SCM_MAX_FD`] fds. The previous offer must have been dropped.
-    pub fn offer(&self, descriptors: &[RawFd]) -> io::Result<Offer> {
+    pub fn offer(&self, descriptors: &[RawFd]) -> io::Result<OfferedFds> {
         socket::send_with_descriptors(self.ends.0.as_fd(), b"d", descriptors)?;
-        Ok(Offer { inbox: self.clone(), count: descriptors.len() })
+        Ok(OfferedFds { inbox: self.clone(), count: descriptors.len() })
     }
 }
 
-impl Offer {
+impl OfferedFds {
     /// Appends the syscall that duplicates the fds to the lowest free numbers, close-on-exec.
     pub fn accept(&self, batch: &mut SyscallBatch) -> Receipt {
         Receipt::new(batch, self.inbox.number, self.count, libc::MSG_PEEK | libc::MSG_CMSG_CLOEXEC)
     }
 }
 
-impl Drop for Offer {
+impl Drop for OfferedFds {
     fn drop(&mut self) {
         // This fails only if the message is already gone.
         let _ = socket::unix::receive(self.inbox.ends.1.as_fd(), &mut [IoSliceMut::new(&mut [0])], Receive::empty());

@@ -15,9 +15,9 @@ use sys::inject::SyscallBatch;
 use sys::libc;
 
 use super::{Restorer, epolls};
-use crate::baseline::{self, Entry, Watch};
+use crate::baseline::{self, BaselineEntry, Watch};
 use crate::job::SyscallInjector;
-use crate::preview::{Early, Standing};
+use crate::preview::{Early, Settlement};
 
 const SETTLING: &str = "updating its pre-copied sockets";
 /// Number of sockets per syscall batch, well within a batch's capacity.
@@ -26,16 +26,16 @@ const SOCKETS_PER_BATCH: usize = 1024;
 const EVENT_BYTES: usize = 12;
 
 /// Appends entries to the baseline. An empty list ends it, and settles the sockets that are installed.
-pub fn take_baseline(early: &mut Early, entries: Vec<Entry>, injector: &mut dyn SyscallInjector) -> Result<()> {
+pub fn take_baseline(early: &mut Early, entries: Vec<BaselineEntry>, injector: &mut dyn SyscallInjector) -> Result<()> {
     if entries.is_empty() {
         return settle(early, injector);
     }
     for entry in entries {
-        let follows = |(last, _): &(Entry, _)| (last.process, last.number) < (entry.process, entry.number);
+        let follows = |(last, _): &(BaselineEntry, _)| (last.process, last.number) < (entry.process, entry.number);
         if entry.number < 0 || !early.baseline.last().is_none_or(follows) {
             return Err(baseline::conflict(entry.process));
         }
-        early.baseline.push((entry, Standing::Unsettled));
+        early.baseline.push((entry, Settlement::Unsettled));
     }
     Ok(())
 }
@@ -52,8 +52,8 @@ fn settle(early: &mut Early, injector: &mut dyn SyscallInjector) -> Result<()> {
             unexpected.insert(*place);
         }
     }
-    for (entry, standing) in &mut early.baseline {
-        let Entry { process, number, .. } = *entry;
+    for (entry, settlement) in &mut early.baseline {
+        let BaselineEntry { process, number, .. } = *entry;
         if early.slots.get(&(process, number)) != Some(&entry.key) {
             continue;
         }
@@ -69,7 +69,7 @@ fn settle(early: &mut Early, injector: &mut dyn SyscallInjector) -> Result<()> {
         }
         early.slots.remove(&(process, number));
         calls.set_flags(entry, false);
-        *standing = Standing::Settled;
+        *settlement = Settlement::Settled;
     }
     // The source won't tell whether the remaining watches have an event pending.
     for (&(process, epoll), watches) in early.epolls.iter().filter(|(place, _)| consumed.contains(place)) {
@@ -119,23 +119,23 @@ pub(super) fn reconcile(restorer: &mut Restorer, injector: &mut dyn SyscallInjec
     let listed =
         FxHashSet::from_iter(tables.flat_map(|(process, all)| all.iter().map(move |slot| (process, slot.number))));
     let (mut calls, mut omitted) = (Calls::default(), Vec::new());
-    for (index, (entry, standing)) in (0..).zip(baseline) {
-        let Entry { process, number, watch, .. } = *entry;
+    for (index, (entry, settlement)) in (0..).zip(baseline) {
+        let BaselineEntry { process, number, watch, .. } = *entry;
         if !may_contain(&changed, index) {
             if listed.contains(&(process, number)) {
                 return Err(baseline::conflict(process));
             }
             let is_watched = watch.is_none_or(|watch| kept_epolls.contains(&(process, watch.epoll)));
-            if *standing == Standing::Settled && is_watched && !borrowed.contains(&number) {
+            if *settlement == Settlement::Settled && is_watched && !borrowed.contains(&number) {
                 calls.raise(process, number, watch.filter(|_| may_contain(&pending, index)));
                 continue;
             }
             omitted.push(*entry);
         }
-        match std::mem::replace(standing, Standing::Unsettled) {
-            Standing::Unsettled => continue,
-            Standing::Discarded => {}
-            Standing::Settled => {
+        match std::mem::replace(settlement, Settlement::Unsettled) {
+            Settlement::Unsettled => continue,
+            Settlement::Discarded => {}
+            Settlement::Settled => {
                 slots.insert((process, number), entry.key);
                 calls.set_flags(entry, true);
                 calls.raise(process, number, watch);
@@ -164,7 +164,7 @@ impl Calls {
     }
 
     /// Sets or clears the flags that an entry lacks. An early socket has both.
-    fn set_flags(&mut self, entry: &Entry, sets: bool) {
+    fn set_flags(&mut self, entry: &BaselineEntry, sets: bool) {
         let flags = [
             (entry.nonblocking, libc::F_SETFL, libc::O_NONBLOCK),
             (entry.close_on_exec, libc::F_SETFD, libc::FD_CLOEXEC),

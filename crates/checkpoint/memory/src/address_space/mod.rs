@@ -338,7 +338,7 @@ impl AddressSpace {
                     self.is_complete = false;
                     continue;
                 }
-                Err(NotAnArea::Obstacle(kind)) => {
+                Err(NotAnArea::MappingObstacle(kind)) => {
                     let blocker = Blocker::new(self.process.process, describe(&mapping), Cause::Memory(kind));
                     return Err(io::Error::other(Error::Blocked(vec![blocker])));
                 }

@@ -63,7 +63,7 @@ use crate::image::layout::Layout;
 use crate::image::sysv::{SemaphoreAdjustment, SystemV};
 use crate::image::terminals::Controlling;
 use crate::image::thread_settings::ThreadSettings;
-use crate::image::tmpfs::TmpfsImage;
+use crate::image::tmpfs::{TmpfsEntry, TmpfsImage};
 
 /// The version that the types in this module describe.
 pub const VERSION: u32 = 9;
@@ -92,7 +92,7 @@ pub struct TreeImage {
     /// System V IPC.
     pub system_v: SystemV,
     /// The files in `/dev/shm`.
-    pub shm: Vec<crate::image::tmpfs::Entry>,
+    pub shm: Vec<TmpfsEntry>,
     /// The seccomp filters that the job's programs installed, without duplicates.
     pub filters: Vec<Filter>,
     /// The contents of executables that have no path, such as deleted ones: see [`LiveProcess::program_content`].
@@ -124,7 +124,7 @@ pub struct MemoryFiles {
     /// `(major, minor)` of its device at the source.
     pub device: (u32, u32),
     /// Its files and directories.
-    pub entries: Vec<crate::image::tmpfs::Entry>,
+    pub entries: Vec<TmpfsEntry>,
 }
 
 /// A UTS, IPC, cgroup or network namespace that a program of the job created.

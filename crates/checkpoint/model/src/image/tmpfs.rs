@@ -11,12 +11,12 @@ pub struct TmpfsImage {
     /// `(major, minor)` of its device at the source, as in the offer.
     pub device: (u32, u32),
     /// Its root, and everything in it.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<TmpfsEntry>,
 }
 
 /// A file, directory or other node in a tmpfs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct TmpfsEntry {
     /// Its path relative to the root of the file system; empty for the root.
     pub path: ByteBuf,
     /// Mode, without the type.
@@ -32,7 +32,7 @@ pub struct Entry {
     pub details: Option<Details>,
 }
 
-/// The metadata of an [`Entry`] that isn't kept for `/dev/shm`.
+/// The metadata of a [`TmpfsEntry`] that isn't kept for `/dev/shm`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Details {
     /// Inode at the source. Entries with the same one are hard links.
@@ -43,7 +43,7 @@ pub struct Details {
     pub attributes: Vec<(ByteBuf, ByteBuf)>,
 }
 
-/// The type and contents of an [`Entry`].
+/// The type and contents of a [`TmpfsEntry`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EntryKind {
     /// A directory. Its entry precedes those of its contents.

@@ -38,7 +38,7 @@ pub(crate) enum Role {
 }
 
 /// What a new process does before it drops its privileges.
-struct Entry {
+struct EntrySteps {
     placement: Placement,
     cgroup: Vec<File>,
     /// A pidfd of the process that the role names.
@@ -48,7 +48,7 @@ struct Entry {
 
 thread_local! {
     /// The argument of [`LaunchOptions::prepare`], which can't capture one.
-    static ENTRY: RefCell<Option<Entry>> = const { RefCell::new(None) };
+    static ENTRY_STEPS: RefCell<Option<EntrySteps>> = const { RefCell::new(None) };
 }
 
 impl Placement {
@@ -69,18 +69,18 @@ impl Placement {
         main.as_ref().map_or(Ok(()), join)?;
         // The directory is a path of the container's namespace.
         let directory = std::mem::replace(&mut launch.cwd, "/".into());
-        ENTRY.set(Some(Entry { placement: self, cgroup, main, directory }));
-        options.prepare = Some(|| ENTRY.take().map_or(Ok(()), Entry::enter));
+        ENTRY_STEPS.set(Some(EntrySteps { placement: self, cgroup, main, directory }));
+        options.prepare = Some(|| ENTRY_STEPS.take().map_or(Ok(()), EntrySteps::enter));
         let started = start(launch, options);
-        ENTRY.set(None);
+        ENTRY_STEPS.set(None);
         join(&pidfd_open(Pid::this())?)?;
         started
     }
 }
 
-impl Entry {
+impl EntrySteps {
     fn enter(self) -> io::Result<()> {
-        let Entry { placement: Placement { role, has_hub, .. }, mut cgroup, main, directory } = self;
+        let EntrySteps { placement: Placement { role, has_hub, .. }, mut cgroup, main, directory } = self;
         cgroup.iter_mut().try_for_each(|processes| processes.write_all(b"0"))?;
         if let Role::Main { root, .. } = &role {
             let top = hub::pin("/")?;

@@ -11,7 +11,7 @@ use super::root::Layers;
 
 /// One container.
 #[derive(Clone, Debug, Default)]
-pub struct Entry {
+pub struct ContainerEntry {
     /// The layers with which it was created.
     pub layers: Option<Layers>,
     /// The job's PID of the main process that was started or restored last.
@@ -34,14 +34,14 @@ pub struct Containers(Arc<Mutex<Table>>);
 
 #[derive(Debug)]
 struct Table {
-    entries: BTreeMap<PathBuf, Entry>,
+    entries: BTreeMap<PathBuf, ContainerEntry>,
     has_hub: bool,
 }
 
 impl Containers {
     /// A table with the first container.
     pub fn new(layers: Option<Layers>) -> Containers {
-        let entries = BTreeMap::from([("/".into(), Entry { layers, ..Entry::default() })]);
+        let entries = BTreeMap::from([("/".into(), ContainerEntry { layers, ..ContainerEntry::default() })]);
         Containers(Arc::new(Mutex::new(Table { entries, has_hub: false })))
     }
 
@@ -61,22 +61,22 @@ impl Containers {
     }
 
     /// All containers with their roots, the first one first.
-    pub fn all(&self) -> Vec<(PathBuf, Entry)> {
+    pub fn all(&self) -> Vec<(PathBuf, ContainerEntry)> {
         Vec::from_iter(self.lock().entries.clone())
     }
 
-    pub fn get(&self, root: &Path) -> Option<Entry> {
+    pub fn get(&self, root: &Path) -> Option<ContainerEntry> {
         self.lock().entries.get(root).cloned()
     }
 
     /// The added container whose main process has this PID in the job.
-    pub fn added_with(&self, main: u32) -> Option<(PathBuf, Entry)> {
+    pub fn added_with(&self, main: u32) -> Option<(PathBuf, ContainerEntry)> {
         let table = self.lock();
         let found = table.entries.iter().skip(1).find(|(_, entry)| entry.main == Some(main));
         found.map(|(root, entry)| (root.clone(), entry.clone()))
     }
 
-    pub fn insert(&self, root: PathBuf, entry: Entry) {
+    pub fn insert(&self, root: PathBuf, entry: ContainerEntry) {
         self.lock().entries.insert(root, entry);
     }
 
@@ -88,7 +88,7 @@ impl Containers {
     }
 
     /// Changes a container, if it exists.
-    pub fn change(&self, root: &Path, change: impl FnOnce(&mut Entry)) {
+    pub fn change(&self, root: &Path, change: impl FnOnce(&mut ContainerEntry)) {
         self.lock().entries.get_mut(root).map(change);
     }
 

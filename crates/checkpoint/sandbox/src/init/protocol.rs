@@ -16,7 +16,7 @@ use sys::process::seccomp::Program;
 
 use crate::attachments::{Attachments, NamesDescriptors};
 use crate::container::processes::Placement;
-use crate::container::table::Entry;
+use crate::container::table::ContainerEntry;
 use crate::mounts::Mount;
 use crate::name_server::NameServer;
 
@@ -108,7 +108,7 @@ impl Spawn {
         identity: Identity,
         terminal: bool,
         placement: Placement,
-        Entry { limits, oom_score_adjust, filter, .. }: Entry,
+        ContainerEntry { limits, oom_score_adjust, filter, .. }: ContainerEntry,
     ) -> Spawn {
         let bytes = |text: &OsStr| serde_bytes::ByteBuf::from(text.as_bytes());
         Spawn {

@@ -12,7 +12,7 @@ use checkpoint_model::deadline::Deadline;
 use checkpoint_model::image::MemoryFiles;
 use checkpoint_model::image::layout::Layout;
 use checkpoint_model::image::namespaces::{FileSystem, MountOrigin, Namespaces};
-use checkpoint_model::image::tmpfs::{Entry, EntryKind};
+use checkpoint_model::image::tmpfs::{EntryKind, TmpfsEntry};
 use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::Cause;
 use sys::namespaces::mounts;
@@ -116,7 +116,7 @@ pub fn dump(
     let mut all = Vec::new();
     let mut known: HashSet<_> = layout.objects.iter().map(|object| (object.device, object.inode)).collect();
     for system in in_memory(found) {
-        let mut entries: Vec<Entry> = Vec::new();
+        let mut entries: Vec<TmpfsEntry> = Vec::new();
         for part in parts(found, system, pid_of)? {
             let path = part.path.strip_prefix("/").unwrap_or(&part.path);
             let metadata = fs::metadata(part.top())?;
@@ -125,7 +125,7 @@ pub fn dump(
                 if !entries.iter().any(|entry| Path::new(os(&entry.path)) == ancestor) {
                     // This directory isn't visible through any mount, so it gets default metadata.
                     let entry = tmpfs::entry(ancestor, &metadata, EntryKind::Directory);
-                    entries.push(Entry { mode: 0o755, owner: (0, 0), ..entry });
+                    entries.push(TmpfsEntry { mode: 0o755, owner: (0, 0), ..entry });
                 }
             }
             entries.push(tmpfs::read(path, &part.top(), &metadata, &mut known, &|_, _, _| false)?);

@@ -13,7 +13,7 @@ use super::{Sandbox, SandboxSpec};
 use crate::container::files::{self, StartFiles};
 use crate::container::root::{self, ContainerRoot, Layers};
 use crate::container::system::PROC;
-use crate::container::table::Entry;
+use crate::container::table::ContainerEntry;
 use crate::container::{hub, tree};
 use crate::init::protocol::Request;
 use crate::mounts::{DEV, Mount};
@@ -105,7 +105,8 @@ impl Sandbox {
             .and_then(|(tree, points)| self.in_mounts(|| hub::attach(&tree, root)).map(|()| points))
             .map_err(|error| Error::system(format!("mounting the files of container {name}"), error))?;
         self.inside().initial_mounts.set_points(root, points.iter().map(|point| hub::join(root, point)));
-        let entry = Entry { layers: Some(layers), cgroup: cgroup.map(Path::to_owned), ..Entry::default() };
+        let entry =
+            ContainerEntry { layers: Some(layers), cgroup: cgroup.map(Path::to_owned), ..ContainerEntry::default() };
         self.inside().containers.insert(root.clone(), entry);
         Ok(container)
     }
@@ -227,7 +228,7 @@ impl Container<'_> {
         Path::new("/").join(path.strip_prefix(&self.root).unwrap_or(path))
     }
 
-    pub(super) fn change(&self, change: impl FnOnce(&mut Entry)) {
+    pub(super) fn change(&self, change: impl FnOnce(&mut ContainerEntry)) {
         self.sandbox.inside().containers.change(&self.root, change);
     }
 }

@@ -51,7 +51,7 @@ impl Offer {
 
 /// Rejects an offer, or returns the target's plan for the mapped files.
 pub(crate) fn check(inside: &SandboxView, offer: &Offer) -> Result<MappedFiles> {
-    let Verdict { mismatches, mapped } = evaluate(offer, inside.init, inside.chooses_timer_ids);
+    let Evaluation { mismatches, mapped } = evaluate(offer, inside.init, inside.chooses_timer_ids);
     let Some(first) = mismatches.first() else { return Ok(mapped) };
     Err(Error::Refused(match (first, first.remedy()) {
         (Mismatch::ImageVersion { .. }, _) => format!("{first}: upgrade migd here"),
@@ -93,23 +93,23 @@ impl MappedFiles {
     }
 }
 
-struct Verdict {
+struct Evaluation {
     mismatches: Vec<Mismatch>,
     mapped: MappedFiles,
 }
 
 /// Paths are resolved from the root directory of `root`.
-fn evaluate(offer: &Offer, root: Pid, chooses_timer_ids: bool) -> Verdict {
+fn evaluate(offer: &Offer, root: Pid, chooses_timer_ids: bool) -> Evaluation {
     // The rest of a newer offer may mean something else.
     if offer.image_version > VERSION {
         let mismatch = Mismatch::ImageVersion { offered: offer.image_version, readable: VERSION };
-        return Verdict { mismatches: vec![mismatch], mapped: MappedFiles::default() };
+        return Evaluation { mismatches: vec![mismatch], mapped: MappedFiles::default() };
     }
-    let mut verdict =
-        Verdict { mismatches: machine_mismatches(offer, chooses_timer_ids), mapped: MappedFiles::default() };
+    let mut evaluation =
+        Evaluation { mismatches: machine_mismatches(offer, chooses_timer_ids), mapped: MappedFiles::default() };
     for program in &offer.programs {
         if let Err(error) = std::fs::metadata(below_root(root, Path::new(program))) {
-            verdict.mismatches.push(Mismatch::MissingProgram { path: program.clone(), error: error.to_string() });
+            evaluation.mismatches.push(Mismatch::MissingProgram { path: program.clone(), error: error.to_string() });
         }
     }
     let source_boot = &offer.boot_id;
@@ -122,20 +122,20 @@ fn evaluate(offer: &Offer, root: Pid, chooses_timer_ids: bool) -> Verdict {
         let can_be_sent = file.role == Role::Mapped || is_recorded || is_shared_mapping && stopped_ns.is_none();
         match (Comparison { file, is_same_kernel, stopped_ns }).mismatch(root) {
             None if is_recorded => {
-                verdict
+                evaluation
                     .mapped
                     .in_place
                     .extend(file.identity.as_ref().map(|identity| (file.path.to_vec(), identity.inode)));
             }
             Some(mismatch) if can_be_sent => {
                 tracing::debug!(%mismatch, "the content of a mapped file is transferred");
-                verdict.mapped.wanted.push(String::from_utf8_lossy(&file.path).into_owned());
+                evaluation.mapped.wanted.push(String::from_utf8_lossy(&file.path).into_owned());
             }
-            Some(mismatch) if !verdict.mismatches.contains(&mismatch) => verdict.mismatches.push(mismatch),
+            Some(mismatch) if !evaluation.mismatches.contains(&mismatch) => evaluation.mismatches.push(mismatch),
             _ => {}
         }
     }
-    verdict
+    evaluation
 }
 
 fn machine_mismatches(offer: &Offer, chooses_timer_ids: bool) -> Vec<Mismatch> {

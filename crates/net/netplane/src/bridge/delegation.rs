@@ -14,7 +14,7 @@ use sys::process::seccomp::Notification;
 
 use super::Bridge;
 use super::socket::{Connected, DetachedEnd, End, Ended, Phase, Socket};
-use super::stream::Verdict;
+use super::stream::StreamState;
 
 /// The saved state of a job's net threads.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ pub(crate) struct Delegated {
 pub(crate) struct Returned {
     pub(super) delegated: Delegated,
     /// The worker's last finding. A reset shows in the pair only once, so the bridge couldn't find it again.
-    pub(super) verdict: Verdict,
+    pub(super) verdict: StreamState,
 }
 
 impl Returned {

@@ -12,7 +12,7 @@ use sys::fd::epoll::{Epoll, Interest};
 
 use super::delegation::{Delegated, Returned};
 use super::socket::{Connected, End};
-use super::stream::{Verdict, move_bytes};
+use super::stream::{StreamState, move_bytes};
 use super::zero_copy::ZeroCopySender;
 use crate::stack::Stack;
 
@@ -128,7 +128,7 @@ impl Shard {
         end.watch_for_room(&self.epoll, key);
         let pulled = std::mem::take(&mut end.pulled);
         let is_closing = end.read_hung_up || self.stack.status(*id).state != State::Established;
-        if verdict != Verdict::Open || is_closing || end.from_program.needs_resize() {
+        if verdict != StreamState::Open || is_closing || end.from_program.needs_resize() {
             self.release_with(key, verdict);
         }
         Some(pulled)
@@ -136,7 +136,7 @@ impl Shard {
 
     /// Releases a connection, unless that has happened already.
     pub(crate) fn release(&mut self, key: SocketKey) {
-        self.release_with(key, Verdict::Open);
+        self.release_with(key, StreamState::Open);
     }
 
     pub(crate) fn release_some(&mut self, count: usize) {
@@ -156,7 +156,7 @@ impl Shard {
         std::mem::take(&mut self.released)
     }
 
-    fn release_with(&mut self, key: SocketKey, verdict: Verdict) {
+    fn release_with(&mut self, key: SocketKey, verdict: StreamState) {
         let Some(Adopted { id, end, connected, allows_zero_copy, .. }) = self.connections.remove(&key) else { return };
         self.by_id.remove(&id);
         if let Some(connection) = self.stack().release(id) {

@@ -39,7 +39,7 @@ enum Pushed {
 
 /// The state of a connection after data was copied in both directions.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum StreamState {
     Open,
     /// The program closed its last descriptor.
     Closed {
@@ -101,7 +101,7 @@ impl Bridge {
         let id = *id;
         let verdict = move_bytes(&mut self.stack, self.now, id, end, connected, shut_read, shut_write);
         let verdict = match verdict {
-            Verdict::Open if has_closed && connected.finished => Verdict::Closed { reset: false },
+            StreamState::Open if has_closed && connected.finished => StreamState::Closed { reset: false },
             verdict => verdict,
         };
         self.pulled += std::mem::take(&mut end.pulled);
@@ -111,7 +111,7 @@ impl Bridge {
     }
 
     /// Acts on the state of a connection.
-    pub(super) fn conclude(&mut self, key: SocketKey, verdict: Verdict) {
+    pub(super) fn conclude(&mut self, key: SocketKey, verdict: StreamState) {
         let Some(socket) = self.sockets.get_mut(&key) else {
             return;
         };
@@ -119,13 +119,13 @@ impl Bridge {
             return;
         };
         match verdict {
-            Verdict::Open => {
+            StreamState::Open => {
                 let buffer = &end.from_program;
                 if buffer.needs_resize() || buffer.notsent_lowat != self.stack.tcp_options(id).notsent_lowat {
                     self.resize_program_buffer(key);
                 }
             }
-            Verdict::Closed { reset } => {
+            StreamState::Closed { reset } => {
                 let reset = reset || socket.options.linger == Some(0) || self.stack.status(id).readable > 0;
                 self.remove(key);
                 if reset {
@@ -135,11 +135,11 @@ impl Bridge {
                     self.stack.tcp_close(self.now, id);
                 }
             }
-            Verdict::Finished => {
+            StreamState::Finished => {
                 self.set_gone(key, Ended::Finished);
                 self.stack.tcp_close(self.now, id);
             }
-            Verdict::Broken(error) => {
+            StreamState::Broken(error) => {
                 self.stack.take_error(id);
                 self.break_pair(key, errno(error), Ended::Broken);
                 self.stack.tcp_close(self.now, id);
@@ -217,7 +217,7 @@ pub(super) fn move_bytes(
     connected: &mut Connected,
     shut_read: bool,
     shut_write: bool,
-) -> Verdict {
+) -> StreamState {
     let (written, taken) = (end.written, end.pulled);
     let pushed = push(stack, now, id, end, shut_read);
     end.note_pushed(now, written, &stack.budget);
@@ -226,21 +226,21 @@ pub(super) fn move_bytes(
     end.from_program.note_pulled(now, end.pulled - taken, is_behind, &stack.budget, || stack.is_looped(id));
     match pulled {
         Pulled::Pending => {}
-        Pulled::Reset => return Verdict::Closed { reset: true },
+        Pulled::Reset => return StreamState::Closed { reset: true },
         // Every shutdown(2) is intercepted, so EOF without one means a close.
-        Pulled::End if !shut_write => return Verdict::Closed { reset: false },
+        Pulled::End if !shut_write => return StreamState::Closed { reset: false },
         Pulled::End => {
             connected.finished = true;
             let _ = stack.tcp_shutdown(now, id, Shutdown::Write);
         }
     }
     if connected.finished && end.hung_up && !connected.end_passed && !shut_read {
-        return Verdict::Closed { reset: closed_unread(end) };
+        return StreamState::Closed { reset: closed_unread(end) };
     }
     let status = stack.status(id);
     if pushed == Pushed::All && status.readable == 0 {
         if let Some(error) = status.error {
-            return Verdict::Broken(error);
+            return StreamState::Broken(error);
         }
         let over = status.peer_closed || status.state == State::Closed;
         if over && !connected.end_passed {
@@ -248,7 +248,7 @@ pub(super) fn move_bytes(
             drop(unix::shutdown(end.fd.as_fd(), Half::Write));
         }
     }
-    if connected.finished && connected.end_passed { Verdict::Finished } else { Verdict::Open }
+    if connected.finished && connected.end_passed { StreamState::Finished } else { StreamState::Open }
 }
 
 /// Moves bytes from the pair into the stack's send buffer.

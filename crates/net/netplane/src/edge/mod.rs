@@ -36,7 +36,7 @@ use self::firewall::{Answer, Firewall};
 use self::flows::Flows;
 pub(crate) use self::flows::{FlowsImage, GatewayFlow};
 use self::packet::{FlowKey, Kind, Packet};
-use self::services::{Services, Verdict};
+use self::services::{PacketFate, Services};
 
 /// The saved state of an [`Edge`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -265,14 +265,14 @@ impl Edge {
             return if is_open { Exit::Node(None) } else { Exit::Nowhere };
         };
         match self.rewrite_outgoing(header, parts[0], &packet, now) {
-            None | Some(Verdict::Unchanged) => self.rewritten.clear(),
-            Some(Verdict::Send(ends)) => (packet.source, packet.destination) = ends,
-            Some(Verdict::Return(_)) => {
+            None | Some(PacketFate::Unchanged) => self.rewritten.clear(),
+            Some(PacketFate::Send(ends)) => (packet.source, packet.destination) = ends,
+            Some(PacketFate::Return(_)) => {
                 self.returned.push_back([header, &self.rewritten[..], parts[1], parts[2]].concat());
                 return Exit::Nowhere;
             }
-            Some(Verdict::Refuse) if packet.kind == Kind::LaterFragment => return Exit::Nowhere,
-            Some(Verdict::Refuse) => return self.refuse(parts[0]),
+            Some(PacketFate::Refuse) if packet.kind == Kind::LaterFragment => return Exit::Nowhere,
+            Some(PacketFate::Refuse) => return self.refuse(parts[0]),
         }
         if !self.flows.may_leave(&packet, &self.rules.policy, now) {
             return Exit::Nowhere;
@@ -301,7 +301,7 @@ impl Edge {
         bytes: &[u8],
         packet: &Packet,
         now: Instant,
-    ) -> Option<Verdict> {
+    ) -> Option<PacketFate> {
         if !self.services.is_active() {
             return None;
         }
@@ -310,7 +310,7 @@ impl Edge {
             Some(quote) => self.services.existing(quote.transport()?, quote.incoming_flow(), now),
             None => self.services.outgoing(packet, now),
         };
-        if let Verdict::Send((source, destination)) | Verdict::Return((source, destination)) = verdict {
+        if let PacketFate::Send((source, destination)) | PacketFate::Return((source, destination)) = verdict {
             self.rewritten.extend_from_slice(bytes);
             if let Some(quote) = &quote {
                 rewrite::readdress_quote(&mut self.rewritten, packet, quote, (destination, source))?;
@@ -325,7 +325,7 @@ impl Edge {
         let packet =
             Packet::parse(packet).filter(|parsed| matches!(parsed.kind, Kind::Syn { .. } | Kind::SynAck { .. }))?;
         let key = packet.outgoing_flow();
-        if self.services.is_active() && self.services.outgoing(&packet, now) != Verdict::Unchanged {
+        if self.services.is_active() && self.services.outgoing(&packet, now) != PacketFate::Unchanged {
             return self.services.forms(key).map(Opening::Rewritten);
         }
         self.flows.route(&packet, &self.view, &self.rules, now);

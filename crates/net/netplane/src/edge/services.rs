@@ -33,7 +33,7 @@ const SPARE_PORTS: Range<u16> = 16_384..32_768;
 
 /// What happens to an outgoing packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum PacketFate {
     Unchanged,
     /// It leaves with these addresses.
     Send(Ends),
@@ -82,7 +82,7 @@ pub(super) struct Services {
     udp_inner: Recent<FlowKey, FlowKey>,
     sweep_at: usize,
     /// The addresses and identification of the latest fragmented datagrams, and the verdicts of their first fragments.
-    fragmented: VecDeque<((IpAddr, IpAddr, u32), Verdict)>,
+    fragmented: VecDeque<((IpAddr, IpAddr, u32), PacketFate)>,
 }
 
 impl Services {
@@ -115,13 +115,15 @@ impl Services {
     }
 
     /// Decides about a packet from the job. Repeating this with the same `now` gives the same result.
-    pub(super) fn outgoing(&mut self, packet: &Packet, now: Instant) -> Verdict {
+    pub(super) fn outgoing(&mut self, packet: &Packet, now: Instant) -> PacketFate {
         let inner = packet.outgoing_flow();
         let verdict = match packet.kind {
             Kind::Syn { sequence } => self.open(Transport::Tcp, packet, Some(sequence), now),
             Kind::Udp => self.open(Transport::Udp, packet, None, now),
-            Kind::SynAck { .. } | Kind::Tcp => self.tcp.get(&inner).map_or(Verdict::Unchanged, |it| verdict(inner, it)),
-            _ => Verdict::Unchanged,
+            Kind::SynAck { .. } | Kind::Tcp => {
+                self.tcp.get(&inner).map_or(PacketFate::Unchanged, |it| verdict(inner, it))
+            }
+            _ => PacketFate::Unchanged,
         };
         self.follow_first_fragment(packet, verdict)
     }
@@ -130,18 +132,18 @@ impl Services {
     pub(super) fn incoming(&mut self, packet: &Packet, now: Instant) -> Option<Ends> {
         let outer = packet.incoming_flow();
         let inner = packet.transport().and_then(|transport| self.inner(transport, outer, now));
-        let to_job = |(port, remote): FlowKey| Verdict::Return((remote, (packet.destination.ip(), port).into()));
+        let to_job = |(port, remote): FlowKey| PacketFate::Return((remote, (packet.destination.ip(), port).into()));
         match self
-            .follow_first_fragment(packet, inner.filter(|inner| *inner != outer).map_or(Verdict::Unchanged, to_job))
+            .follow_first_fragment(packet, inner.filter(|inner| *inner != outer).map_or(PacketFate::Unchanged, to_job))
         {
-            Verdict::Return(ends) => Some(ends),
+            PacketFate::Return(ends) => Some(ends),
             _ => None,
         }
     }
 
     /// The verdict for the job's packets in a flow that exists.
-    pub(super) fn existing(&mut self, transport: Transport, inner: FlowKey, now: Instant) -> Verdict {
-        self.mapping(transport, inner, now).map_or(Verdict::Unchanged, |mapping| verdict(inner, &mapping))
+    pub(super) fn existing(&mut self, transport: Transport, inner: FlowKey, now: Instant) -> PacketFate {
+        self.mapping(transport, inner, now).map_or(PacketFate::Unchanged, |mapping| verdict(inner, &mapping))
     }
 
     /// The inner form of a flow that has a mapping.
@@ -188,7 +190,13 @@ impl Services {
     }
 
     /// Handles a SYN or a datagram. Both leave their endpoint when the service loses it.
-    fn open(&mut self, transport: Transport, packet: &Packet, initial_sequence: Option<u32>, now: Instant) -> Verdict {
+    fn open(
+        &mut self,
+        transport: Transport,
+        packet: &Packet,
+        initial_sequence: Option<u32>,
+        now: Instant,
+    ) -> PacketFate {
         let (inner, local) = (packet.outgoing_flow(), packet.source.ip());
         let known = self.mapping(transport, inner, now).filter(|known| known.initial_sequence == initial_sequence);
         let choice = match known {
@@ -200,7 +208,7 @@ impl Services {
             Choice::Direct => inner.1,
             Choice::Refuse => {
                 self.remove(transport, inner);
-                return Verdict::Refuse;
+                return PacketFate::Refuse;
             }
         };
         let mapping = match known.filter(|known| known.outer.1 == remote) {
@@ -211,7 +219,7 @@ impl Services {
                     .map(|step| SPARE_PORTS.start + ((usize::from(inner.0) + step) % SPARE_PORTS.len()) as u16);
                 let mut ports = [inner.0].into_iter().chain(spare);
                 let Some(port) = ports.find(|port| self.inner(transport, (*port, remote), now).is_none()) else {
-                    return Verdict::Refuse;
+                    return PacketFate::Refuse;
                 };
                 Mapping { outer: (port, remote), local, is_chosen: choice != Choice::Direct, initial_sequence }
             }
@@ -227,7 +235,7 @@ impl Services {
     }
 
     /// Returns the verdict, except that a later fragment gets that of its datagram's first.
-    fn follow_first_fragment(&mut self, packet: &Packet, verdict: Verdict) -> Verdict {
+    fn follow_first_fragment(&mut self, packet: &Packet, verdict: PacketFate) -> PacketFate {
         let Some(id) = packet.fragment else { return verdict };
         let datagram = (packet.source.ip(), packet.destination.ip(), id);
         if packet.kind == Kind::LaterFragment {
@@ -266,11 +274,11 @@ impl Services {
     }
 }
 
-fn verdict(inner: FlowKey, mapping: &Mapping) -> Verdict {
+fn verdict(inner: FlowKey, mapping: &Mapping) -> PacketFate {
     let (port, remote) = mapping.outer;
     match mapping.partner(inner) {
-        _ if mapping.outer == inner => Verdict::Unchanged,
-        Some((_, from)) => Verdict::Return((from, remote)),
-        None => Verdict::Send(((mapping.local, port).into(), remote)),
+        _ if mapping.outer == inner => PacketFate::Unchanged,
+        Some((_, from)) => PacketFate::Return((from, remote)),
+        None => PacketFate::Send(((mapping.local, port).into(), remote)),
     }
 }

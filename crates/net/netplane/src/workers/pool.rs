@@ -14,7 +14,7 @@ use sys::fd::epoll::{Epoll, Interest};
 use sys::net::tun::Tun;
 
 use super::messages::{self, Inbox, Outbox, Report, Request};
-use super::queue_table::{Entry, QueueTable};
+use super::queue_table::{FlowSlot, QueueTable};
 use super::worker::{self, Setup};
 use crate::bridge::pair_pool::THREAD_NAME;
 use crate::clock::Clock;
@@ -51,7 +51,7 @@ enum State {
 /// The worker of a connection, and its entry in the table unless that has been freed.
 struct Placed {
     worker: u8,
-    entry: Option<Entry>,
+    entry: Option<FlowSlot>,
 }
 
 impl Pool {
@@ -118,7 +118,7 @@ impl Pool {
     }
 
     /// Records that a connection has been sent to a worker, and steers its packets there.
-    pub(super) fn note_delegation(&mut self, key: SocketKey, worker: u8, entry: Entry) {
+    pub(super) fn note_delegation(&mut self, key: SocketKey, worker: u8, entry: FlowSlot) {
         self.table.set(entry, worker);
         self.connections.insert(key, Placed { worker, entry: Some(entry) });
         self.workers.iter_mut().filter(|it| it.number == worker).for_each(|it| it.connections += 1);

@@ -30,7 +30,7 @@ pub(super) struct QueueTable {
 
 /// A free or used place in the table, and the flow that it is for.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Entry {
+pub(super) struct FlowSlot {
     index: usize,
     hash: u64,
 }
@@ -47,24 +47,24 @@ impl QueueTable {
     }
 
     /// Finds a free entry for a connection.
-    pub(super) fn vacancy(&self, local: SocketAddr, remote: SocketAddr) -> Option<Entry> {
+    pub(super) fn vacancy(&self, local: SocketAddr, remote: SocketAddr) -> Option<FlowSlot> {
         let hash = flow_hash(self.seed, remote, local) >> QUEUE_BITS;
         let first = hash as usize % BUCKETS * BUCKET_ENTRIES;
-        let mut entries = (first..first + BUCKET_ENTRIES).map(|index| Entry { index, hash });
+        let mut entries = (first..first + BUCKET_ENTRIES).map(|index| FlowSlot { index, hash });
         entries.find(|&entry| self.word(entry).load(Ordering::Relaxed) == 0)
     }
 
     /// Sends the entry's flow to a queue.
-    pub(super) fn set(&self, entry: Entry, queue: u8) {
+    pub(super) fn set(&self, entry: FlowSlot, queue: u8) {
         self.word(entry).store(entry.hash << QUEUE_BITS | u64::from(queue), Ordering::Relaxed);
     }
 
     /// Frees an entry.
-    pub(super) fn clear(&self, entry: Entry) {
+    pub(super) fn clear(&self, entry: FlowSlot) {
         self.word(entry).store(0, Ordering::Relaxed);
     }
 
-    fn word(&self, entry: Entry) -> &AtomicU64 {
+    fn word(&self, entry: FlowSlot) -> &AtomicU64 {
         &self.shared[entry.index]
     }
 }
@@ -121,7 +121,7 @@ mod tests {
                 // Fill the bucket, so that only its last entry matches.
                 let mut entries = Vec::new();
                 while let Some(entry) = table.vacancy(job, peer) {
-                    table.set(Entry { hash: !entry.hash, ..entry }, 1);
+                    table.set(FlowSlot { hash: !entry.hash, ..entry }, 1);
                     entries.push(entry);
                 }
                 assert_eq!((entries.len(), queue_of_syn(&queues, peer, job)), (BUCKET_ENTRIES, Some(0)));

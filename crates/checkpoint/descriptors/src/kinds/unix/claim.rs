@@ -36,7 +36,7 @@ pub(super) enum Holder {
 
 /// A directory entry that a socket file is to take.
 #[derive(Clone, Copy)]
-pub(super) struct Claim<'a> {
+pub(super) struct SocketPath<'a> {
     pub directory: BorrowedFd<'a>,
     pub name: &'a OsStr,
     /// The socket file's temporary path.
@@ -45,7 +45,7 @@ pub(super) struct Claim<'a> {
     pub displaced: &'a OsStr,
 }
 
-impl Claim<'_> {
+impl SocketPath<'_> {
     /// Examines the current occupant. `/proc/self` must refer to this process.
     pub fn holder(&self, predecessor: Predecessor<'_>) -> io::Result<Holder> {
         let file = match self.open(self.name) {
@@ -80,7 +80,7 @@ impl Claim<'_> {
         }
     }
 
-    /// Undoes [`Claim::take`], unless the name no longer refers to the inode `own`.
+    /// Undoes [`SocketPath::take`], unless the name no longer refers to the inode `own`.
     pub fn release(&self, own: u64) -> io::Result<()> {
         if self.inode(self.name)? != own {
             return Ok(());

@@ -21,7 +21,7 @@ use checkpoint_model::job::INIT;
 use checkpoint_model::obstacles::cause::Cause;
 use sys::{fd, helper_thread, libc, namespaces, socket};
 
-use super::claim::{Claim, Holder, Predecessor};
+use super::claim::{Holder, Predecessor, SocketPath};
 
 /// A scratch directory with its subdirectories. It is removed when its last user is dropped.
 ///
@@ -155,10 +155,10 @@ impl Scratch {
         Path::new(&self.root.name).join(&self.below)
     }
 
-    fn claim<T>(&self, place: &Place, work: impl FnOnce(Claim<'_>) -> io::Result<T>) -> Result<T> {
+    fn claim<T>(&self, place: &Place, work: impl FnOnce(SocketPath<'_>) -> io::Result<T>) -> Result<T> {
         let name = place.path.file_name().unwrap_or_default();
         let (directory, file) = (self.root.parent.as_fd(), self.file());
-        work(Claim { directory, name, scratch: file.as_os_str(), displaced: place.displaced.as_os_str() })
+        work(SocketPath { directory, name, scratch: file.as_os_str(), displaced: place.displaced.as_os_str() })
             .map_err(|error| Error::system(format!("publishing the Unix socket {}", place.path.display()), error))
     }
 

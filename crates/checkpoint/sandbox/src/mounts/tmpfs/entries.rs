@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
 
-use checkpoint_model::image::tmpfs::{Entry, EntryKind};
+use checkpoint_model::image::tmpfs::{EntryKind, TmpfsEntry};
 use checkpoint_model::sparse;
 use sys::fs::inodes;
 use sys::{fd, libc};
@@ -17,7 +17,7 @@ use sys::{fd, libc};
 use super::provisional;
 
 /// Creates entries below `top`, and removes provisional files that no entry refers to. Mount points may already exist.
-pub fn restore_entries(top: &Path, entries: &[Entry]) -> io::Result<()> {
+pub fn restore_entries(top: &Path, entries: &[TmpfsEntry]) -> io::Result<()> {
     let mut made = provisional::list(top)?;
     let mut directories: HashSet<&Path> = HashSet::from([Path::new("")]);
     let mut named: HashMap<u64, PathBuf> = HashMap::new();
@@ -84,7 +84,7 @@ pub fn restore_entries(top: &Path, entries: &[Entry]) -> io::Result<()> {
 
 /// Sets times and extended attributes after [`restore_entries`]. This comes last because new files change a directory's
 /// time and inherit its default ACL.
-pub fn finish_entries(top: &Path, entries: &[Entry]) -> io::Result<()> {
+pub fn finish_entries(top: &Path, entries: &[TmpfsEntry]) -> io::Result<()> {
     for entry in entries {
         match finish(top.join(OsStr::from_bytes(&entry.path)).as_os_str(), entry) {
             // The entry was a temporary hard link, which has been removed.
@@ -95,7 +95,7 @@ pub fn finish_entries(top: &Path, entries: &[Entry]) -> io::Result<()> {
     Ok(())
 }
 
-fn finish(path: &OsStr, entry: &Entry) -> io::Result<()> {
+fn finish(path: &OsStr, entry: &TmpfsEntry) -> io::Result<()> {
     for (name, value) in entry.details.iter().flat_map(|details| &details.attributes) {
         // Security labels are node-specific, so failing to set one is ignored.
         let is_label = name.starts_with(b"security.") && name.as_slice() != b"security.capability";
@@ -117,15 +117,22 @@ mod tests {
 
     use super::*;
 
-    fn file(path: &str, inode: u64, content: Option<&str>) -> Entry {
+    fn file(path: &str, inode: u64, content: Option<&str>) -> TmpfsEntry {
         let size = content.map_or("early".len(), str::len) as u64;
         let content = content.map(|content| vec![(0, ByteBuf::from(content))]);
         let what = EntryKind::File { device: (0, 9), inode, size, content };
-        Entry { path: ByteBuf::from(path), mode: 0o640, owner: (0, 0), modified_ns: 1_000_000_007, what, details: None }
+        TmpfsEntry {
+            path: ByteBuf::from(path),
+            mode: 0o640,
+            owner: (0, 0),
+            modified_ns: 1_000_000_007,
+            what,
+            details: None,
+        }
     }
 
-    fn other(path: &str, what: EntryKind) -> Entry {
-        Entry { what, ..file(path, 0, None) }
+    fn other(path: &str, what: EntryKind) -> TmpfsEntry {
+        TmpfsEntry { what, ..file(path, 0, None) }
     }
 
     #[test]

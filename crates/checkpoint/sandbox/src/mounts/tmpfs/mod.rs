@@ -2,7 +2,7 @@
 //! [`crate::mounts::Mount::tmpfs`].
 //!
 //! Mapped and large files are transferred with the processes' memory, and the
-//! others are pre-copied one by one. Both arrive in nameless files (`provisional`). The [`Entry`]s hold
+//! others are pre-copied one by one. Both arrive in nameless files (`provisional`). The [`TmpfsEntry`]s hold
 //! everything else: names, permissions, and contents that changed after pre-copy.
 
 pub mod entries;
@@ -16,7 +16,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use checkpoint_model::image::tmpfs::{Entry, EntryKind};
+use checkpoint_model::image::tmpfs::{EntryKind, TmpfsEntry};
 use checkpoint_model::sparse::{self, Pieces};
 use serde_bytes::ByteBuf;
 use sys::{Pid, fd, libc};
@@ -101,7 +101,7 @@ pub fn read(
     metadata: &Metadata,
     known: &mut HashSet<Identity>,
     was_sent: &dyn Fn(Identity, u64, &Pieces) -> bool,
-) -> io::Result<Entry> {
+) -> io::Result<TmpfsEntry> {
     let kind = metadata.file_type();
     let what = if kind.is_dir() {
         EntryKind::Directory
@@ -126,8 +126,8 @@ pub fn read(
     Ok(entry(path, metadata, what))
 }
 
-pub fn entry(path: &Path, metadata: &Metadata, what: EntryKind) -> Entry {
-    Entry {
+pub fn entry(path: &Path, metadata: &Metadata, what: EntryKind) -> TmpfsEntry {
+    TmpfsEntry {
         path: ByteBuf::from(path.as_os_str().as_bytes()),
         mode: metadata.mode() & 0o7777,
         owner: (metadata.uid(), metadata.gid()),

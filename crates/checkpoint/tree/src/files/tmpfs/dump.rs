@@ -10,7 +10,7 @@ use std::path::Path;
 use checkpoint_model::deadline::Deadline;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::image::layout::Layout;
-use checkpoint_model::image::tmpfs::{Details, Entry, EntryKind, TmpfsImage};
+use checkpoint_model::image::tmpfs::{Details, EntryKind, TmpfsEntry, TmpfsImage};
 use checkpoint_model::job::{INIT, TrackedProcess};
 use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::Cause;
@@ -82,7 +82,7 @@ pub(crate) fn dump(
     layout: &Layout,
     sent: &Sent,
     deadline: Deadline,
-) -> Result<(Vec<Entry>, Vec<TmpfsImage>)> {
+) -> Result<(Vec<TmpfsEntry>, Vec<TmpfsImage>)> {
     let mut known = layout.objects.iter().map(|object| (object.device, object.inode)).collect();
     let (mut shm, mut given) = (Vec::new(), Vec::new());
     for own in systems {
@@ -95,7 +95,12 @@ pub(crate) fn dump(
     Ok((shm, given))
 }
 
-fn entries(own: &OwnTmpfs, known: &mut HashSet<Identity>, sent: &Sent, deadline: Deadline) -> io::Result<Vec<Entry>> {
+fn entries(
+    own: &OwnTmpfs,
+    known: &mut HashSet<Identity>,
+    sent: &Sent,
+    deadline: Deadline,
+) -> io::Result<Vec<TmpfsEntry>> {
     // In /dev/shm, only attributes such as ACLs are worth their space in the image.
     let details = |full: &Path, metadata: &Metadata| {
         details(full, metadata).map(|it| Some(it).filter(|it| !own.is_shm() || !it.attributes.is_empty()))
@@ -104,7 +109,8 @@ fn entries(own: &OwnTmpfs, known: &mut HashSet<Identity>, sent: &Sent, deadline:
     // The trailing slash makes system calls follow the magic link in /proc.
     let top = own.top.join("");
     let metadata = fs::metadata(&top)?;
-    let root = Entry { details: details(&top, &metadata)?, ..entry(Path::new(""), &metadata, EntryKind::Directory) };
+    let root =
+        TmpfsEntry { details: details(&top, &metadata)?, ..entry(Path::new(""), &metadata, EntryKind::Directory) };
     if root.details.is_some() || (metadata.mode() & 0o7777, metadata.uid(), metadata.gid()) != (SHM_MODE, 0, 0) {
         entries.push(root);
     }
@@ -113,7 +119,7 @@ fn entries(own: &OwnTmpfs, known: &mut HashSet<Identity>, sent: &Sent, deadline:
         // Sockets in /dev/shm are skipped: bind(2) recreates the file of a bound socket.
         if !(own.is_shm() && metadata.file_type().is_socket()) {
             let entry = read(path, full, metadata, known, &|file, size, content| sent.has(file, size, content))?;
-            entries.push(Entry { details: details(full, metadata)?, ..entry });
+            entries.push(TmpfsEntry { details: details(full, metadata)?, ..entry });
         }
         Ok(())
     })?;

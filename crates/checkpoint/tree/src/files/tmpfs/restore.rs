@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use checkpoint_model::error::{Error, Result};
-use checkpoint_model::image::tmpfs::{Entry, EntryKind, TmpfsImage};
+use checkpoint_model::image::tmpfs::{EntryKind, TmpfsEntry, TmpfsImage};
 use checkpoint_model::job::INIT;
 use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::Cause;
@@ -91,7 +91,7 @@ impl TargetTmpfs {
     }
 
     /// Renames the provisional files into place, and creates all other entries.
-    pub fn restore(&self, shm: &[Entry], given: &[TmpfsImage]) -> Result<()> {
+    pub fn restore(&self, shm: &[TmpfsEntry], given: &[TmpfsImage]) -> Result<()> {
         self.each(shm, given, |own, entries| {
             if !own.is_shm() {
                 number_new_files(&own.top, entries)?;
@@ -101,11 +101,16 @@ impl TargetTmpfs {
     }
 
     /// Sets times and extended attributes. Nothing may be created in these file systems afterwards.
-    pub fn finish(&self, shm: &[Entry], given: &[TmpfsImage]) -> Result<()> {
+    pub fn finish(&self, shm: &[TmpfsEntry], given: &[TmpfsImage]) -> Result<()> {
         self.each(shm, given, |own, entries| finish_entries(&own.top, entries))
     }
 
-    fn each(&self, shm: &[Entry], given: &[TmpfsImage], work: fn(&OwnTmpfs, &[Entry]) -> io::Result<()>) -> Result<()> {
+    fn each(
+        &self,
+        shm: &[TmpfsEntry],
+        given: &[TmpfsImage],
+        work: fn(&OwnTmpfs, &[TmpfsEntry]) -> io::Result<()>,
+    ) -> Result<()> {
         match &self.shm {
             Some(own) => work(own, shm).map_err(failed(own))?,
             None if shm.is_empty() => {}
@@ -123,9 +128,9 @@ fn no_such_tmpfs() -> Error {
 }
 
 /// Reserves inode numbers for the first files created since the offer, before directories and links can take them.
-fn number_new_files(top: &Path, entries: &[Entry]) -> io::Result<()> {
+fn number_new_files(top: &Path, entries: &[TmpfsEntry]) -> io::Result<()> {
     let made = provisional::list(top)?;
-    let inode = |entry: &Entry| if let EntryKind::File { inode, .. } = entry.what { Some(inode) } else { None };
+    let inode = |entry: &TmpfsEntry| if let EntryKind::File { inode, .. } = entry.what { Some(inode) } else { None };
     let is_new = |inode: &u64| *inode > TMPFS_RESERVED_INODES && !made.contains_key(inode);
     let new: BTreeSet<u64> = entries.iter().filter_map(inode).filter(is_new).collect();
     let last = new.first().map_or(0, |first| first.saturating_add(provisional::GAP_MAX));
