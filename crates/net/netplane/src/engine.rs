@@ -10,7 +10,7 @@ use sys::helper_thread::Spare;
 use sys::namespaces::netns::NetNamespace;
 use sys::process::seccomp::Program;
 
-use crate::bridge::pair_pool::THREAD_NAME;
+use crate::bridge::image::pair_pool::THREAD_NAME;
 use crate::filters::seccomp;
 use crate::kernel::KernelTcp;
 use crate::pump::Start;

@@ -73,9 +73,9 @@ mod workers;
 
 pub use crate::observations::Observations;
 pub use api::sockets::{Protocol, SocketDescription, TcpDetail};
-pub use bridge::keepalive_hook::hook_keepalive_options;
-pub use bridge::lost_options::LostOption;
-pub use bridge::pair_pool::SocketPairPool;
+pub use bridge::image::pair_pool::SocketPairPool;
+pub use bridge::options::keepalive_hook::hook_keepalive_options;
+pub use bridge::options::lost_options::LostOption;
 pub use bridge::takeover::{NEW_VERSION_VARIABLE, TakeoverStatus, TakeoverStep};
 pub use bridge::{BridgeImage, DescriptorKeys, RefusedAsyncIo, SocketKey};
 pub use capture::pcapng::captured_packets;

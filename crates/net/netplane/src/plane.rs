@@ -14,7 +14,7 @@ use netstack::MemoryBudget;
 use sys::fd::epoll::EventFd;
 use sys::helper_thread::Spare;
 
-use crate::bridge::pair_pool::{SocketPairPool, THREAD_NAME};
+use crate::bridge::image::pair_pool::{SocketPairPool, THREAD_NAME};
 use crate::bridge::takeover::{TakeoverStatus, TakeoverStep};
 use crate::bridge::{DescriptorKeys, RefusedAsyncIo, SocketKey};
 use crate::capture::PacketStream;

@@ -8,7 +8,7 @@ use std::borrow::Cow::{self, Borrowed};
 use netstack::StackImage;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::bridge::delegation::ThreadsImage;
+use crate::bridge::data::delegation::ThreadsImage;
 use crate::bridge::{BridgeImage, SocketImage, SocketKey};
 use crate::capture::CaptureImage;
 use crate::edge::EdgeImage;

@@ -67,7 +67,7 @@ pub(crate) const GET_NOTIFIED: [i32; 19] = [
     SO_BUF_LOCK,
 ];
 
-/// `SO_*` options that the bridge records (see [`super::recorded`]). None of their values contains a pointer or an
+/// `SO_*` options that the bridge records (see [`super::socket::recorded`]). None of their values contains a pointer or an
 /// fd.
 pub(crate) const RECORDED: [i32; 29] = [
     libc::SO_DEBUG,

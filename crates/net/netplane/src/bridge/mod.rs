@@ -5,58 +5,29 @@
 //! from TCP arrive as seccomp notifications, and the bridge emulates them. Until a socket connects or accepts, the
 //! program holds a kernel TCP socket (a *native socket*) instead of the pair's end.
 //!
-//! * `notify` receives and dispatches syscalls; `listen`, `connect`, `peek` and `options` emulate them.
-//! * `socket_level` handles `SOL_SOCKET` options, and `recorded` those among them that the bridge stores;
-//!   `inert` handles such options of the other levels, and `policy` gives both their effect.
-//! * `keepalive_hook` takes the keepalive options without a trap, and `hooked_options` applies them.
-//! * `abi`, `sockaddr` and `info` define the constants and structures of the socket API.
-//! * `native`, `pending_error` and `close_detection` manage native sockets; `listing` shows listeners in ss(8).
-//! * `stream` copies data, EOF and resets between pair and stack; `zero_copy` avoids one copy for bulk data.
-//! * `buffers` sizes the pairs and accounts for their memory.
-//! * `socket` is the state of one socket; `processes` and `keys` locate sockets among the job's fds.
-//! * `packet_sockets` tracks whether the job has packet or raw sockets.
-//! * `send_flags` passes `MSG_MORE` to the stack.
-//! * `lost_options` notices options of kernel sockets that a migration can't keep.
-//! * `delegation` passes connections to other threads, and `shard` serves them there.
-//! * `takeover` tells the sockets of two versions of the job apart during an upgrade.
-//! * `image`, `queued_data`, `pair_pool` and `prepared` implement freeze and thaw; `table` tracks changes for them.
+//! | module | content |
+//! | --- | --- |
+//! | `notify` | receives the trapped syscalls, and dispatches them |
+//! | `calls`, `options` | emulate connect, listen, accept and the like; getsockopt and setsockopt |
+//! | `socket` | the state of one socket, and the table of all |
+//! | `native` | the kernel sockets that stand in for pairs |
+//! | `data` | copies data between the pairs and the stack, in one thread or several |
+//! | `image` | freeze and thaw |
+//! | `fds` | finds sockets among the job's fds |
+//! | `takeover` | tells the sockets of two versions of the job apart during an upgrade |
+//! | `abi`, `sockaddr` | the constants and structures of the socket API |
 
 pub(super) mod abi;
-mod buffers;
-mod close_detection;
-mod connect;
-pub(crate) mod delegation;
-mod hooked_options;
-mod image;
-mod inert;
-pub(crate) mod info;
-pub(crate) mod keepalive_hook;
-pub(crate) mod kernel_options;
-mod keys;
-mod listen;
-mod listing;
-pub(crate) mod lost_options;
+mod calls;
+pub(crate) mod data;
+pub(crate) mod fds;
+pub(crate) mod image;
 mod native;
 pub(crate) mod notify;
-mod options;
-pub(crate) mod packet_sockets;
-pub(crate) mod pair_pool;
-mod peek;
-mod pending_error;
-mod policy;
-pub(crate) mod prepared;
-pub(crate) mod processes;
-mod queued_data;
-mod recorded;
-mod send_flags;
-pub(crate) mod shard;
+pub(crate) mod options;
 pub(crate) mod sockaddr;
-mod socket;
-pub(super) mod socket_level;
-mod stream;
-mod table;
+pub(crate) mod socket;
 pub(crate) mod takeover;
-pub(crate) mod zero_copy;
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::io;
@@ -72,18 +43,18 @@ use sys::socket::unix;
 
 use crate::stack::Stack;
 use api::sockets::{SocketDescription, TcpDetail};
+use fds::packet_sockets::PacketSocketTracker;
+use fds::processes::Processes;
 use native::Natives;
-use packet_sockets::PacketSocketTracker;
-use processes::Processes;
 use socket::{Phase, Socket};
 
 pub use api::sockets::SocketKey;
+pub use fds::keys::DescriptorKeys;
+pub(super) use fds::keys::Scan;
 pub use image::BridgeImage;
 pub(super) use image::SocketImage;
 pub(super) use image::portable::{Connect, ProgramSocket, socket_error};
 pub(super) use image::queues::Copied;
-pub use keys::DescriptorKeys;
-pub(super) use keys::Scan;
 pub(super) use sockaddr::Family;
 
 /// Maximum number of terminated sockets that are remembered; see [`Phase::Gone`].
@@ -104,7 +75,7 @@ pub(super) struct Pair {
 impl Pair {
     pub(super) fn new(nonblocking: bool) -> io::Result<Pair> {
         let (ours, theirs) = unix::pair(nonblocking)?;
-        let inode = keepalive_hook::add(theirs.as_fd())?;
+        let inode = options::keepalive_hook::add(theirs.as_fd())?;
         Ok(Pair { ours, theirs, inode })
     }
 }
@@ -135,7 +106,7 @@ pub(super) struct Bridge {
     listener: Listener,
     epoll: Rc<Epoll>,
     now: Instant,
-    sockets: table::SocketTable,
+    sockets: socket::table::SocketTable,
     by_inode: DescriptorKeys,
     by_id: FxHashMap<SocketId, SocketKey>,
     next_key: u64,
@@ -156,7 +127,7 @@ pub(super) struct Bridge {
     /// Deadlines of blocked calls, as (time, socket, notification ID).
     deadlines: BTreeSet<(Instant, SocketKey, u64)>,
     /// MSG_PEEK | MSG_WAITALL calls that are blocked until more data arrives.
-    pending_peeks: Vec<peek::PendingPeek>,
+    pending_peeks: Vec<calls::peek::PendingPeek>,
     processes: Processes,
     /// `None` if closes can't be detected (no /proc). Programs then get the pair's end immediately.
     natives: Option<Natives>,
@@ -171,10 +142,10 @@ pub(super) struct Bridge {
     pub(super) landlock_calls: u64,
     /// Number of its madvise(2) calls with `MADV_WIPEONFORK` or `MADV_DONTFORK`.
     pub(super) fork_advice_calls: u64,
-    pub(super) lost_options: lost_options::LostOptions,
-    hooked: hooked_options::HookedOptions,
+    pub(super) lost_options: options::lost_options::LostOptions,
+    hooked: options::hooked_options::HookedOptions,
     takeover: Option<takeover::Takeover>,
-    delegation: delegation::Delegation,
+    delegation: data::delegation::Delegation,
 }
 
 impl Bridge {
@@ -188,7 +159,7 @@ impl Bridge {
             listener,
             epoll,
             now: Instant::ZERO,
-            sockets: table::SocketTable::default(),
+            sockets: socket::table::SocketTable::default(),
             by_inode: DescriptorKeys::default(),
             by_id: FxHashMap::default(),
             next_key: 1,
@@ -209,10 +180,10 @@ impl Bridge {
             refused_async_io: None,
             landlock_calls: 0,
             fork_advice_calls: 0,
-            lost_options: lost_options::LostOptions::default(),
-            hooked: hooked_options::HookedOptions::default(),
+            lost_options: options::lost_options::LostOptions::default(),
+            hooked: options::hooked_options::HookedOptions::default(),
             takeover: None,
-            delegation: delegation::Delegation::default(),
+            delegation: data::delegation::Delegation::default(),
         }
     }
 
@@ -231,7 +202,7 @@ impl Bridge {
 
     /// Records an epoll event on our end of a pair.
     pub(super) fn handle_event(&mut self, key: SocketKey, ready: Interest) {
-        if key == close_detection::CLOSE_TOKEN {
+        if key == native::close_detection::CLOSE_TOKEN {
             self.sweep_soon();
             return;
         }
@@ -333,7 +304,7 @@ impl Bridge {
     fn make_pair(&self, nonblocking: bool) -> io::Result<(OwnedFd, OwnedFd, u64)> {
         let Pair { ours, theirs, inode } = Pair::new(nonblocking)?;
         if self.budget.is_exhausted() {
-            buffers::Size::Small.apply(theirs.as_fd(), None);
+            socket::buffers::Size::Small.apply(theirs.as_fd(), None);
         }
         Ok((ours, theirs, inode))
     }
@@ -350,7 +321,7 @@ impl Bridge {
         if let Some(number) = self.stack.number_of(network) {
             return Ok(Some(number));
         }
-        if processes::has_devices(thread) {
+        if fds::processes::has_devices(thread) {
             return Ok(None);
         }
         self.place_stacks();
@@ -559,7 +530,7 @@ impl Bridge {
 
     /// Drops all pairs after the processes have migrated away. The sockets stay in the stack.
     pub(super) fn leave(&mut self) {
-        self.hooked = hooked_options::HookedOptions::default();
+        self.hooked = options::hooked_options::HookedOptions::default();
         self.sockets.clear();
         self.by_inode = DescriptorKeys::default();
         self.by_id.clear();

@@ -9,7 +9,7 @@ use sys::fd;
 use sys::process::seccomp::{self, Notification};
 use sys::socket::unix::{self, Half};
 
-use super::processes::has_capability;
+use super::fds::processes::has_capability;
 use super::sockaddr::{self, Family, Given, Purpose};
 use super::socket::{End, Ended, Phase, Socket, Undelivered};
 use super::{Bridge, RefusedAsyncIo, abi, errno};

@@ -140,6 +140,16 @@ fn number(family: i32) -> [u8; 2] {
     u16::try_from(family).expect("address families are small").to_ne_bytes()
 }
 
+/// Maps the wildcard address to loopback, as connect(2) does.
+pub(super) fn reachable(address: SocketAddr) -> SocketAddr {
+    let ip = match address.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        IpAddr::V6(ip) if ip.is_unspecified() => IpAddr::V6(Ipv6Addr::LOCALHOST),
+        ip => ip,
+    };
+    SocketAddr::new(ip, address.port())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,7 +12,8 @@
 
 use sys::process::seccomp::{ARCH_I386, Action, Assembler, Program, X32_BIT};
 
-use crate::bridge::{abi, keepalive_hook};
+use crate::bridge::abi;
+use crate::bridge::options::keepalive_hook;
 
 /// A send(2) of this length or more isn't trapped for `MSG_MORE`, which bulk senders pass with every block. A power of two.
 const BULK_BYTES: u32 = 8 << 10;
@@ -80,7 +81,7 @@ pub(crate) fn kernel_filter() -> Program {
     };
     // An upgrade lets two versions listen on the same ports.
     program.if_number(&[libc::SYS_bind, libc::SYS_listen], |program| program.finish(Action::Notify));
-    // Options that an image can't hold fail as with the other engine. The trapped ones are those of `bridge::lost_options`.
+    // Options that an image can't hold fail as with the other engine. The trapped ones are those of `bridge::options::lost_options`.
     program.if_number(&[libc::SYS_setsockopt], |program| {
         option(program, libc::IPPROTO_TCP, &[libc::TCP_ULP], Action::Errno(libc::ENOENT));
         option(program, libc::IPPROTO_TCP, &abi::TCP_UNSUPPORTED, Action::Errno(libc::ENOPROTOOPT));

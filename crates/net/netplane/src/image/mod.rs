@@ -6,7 +6,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use crate::bridge::BridgeImage;
-use crate::bridge::delegation::ThreadsImage;
+use crate::bridge::data::delegation::ThreadsImage;
 use crate::capture::CaptureImage;
 use crate::edge::EdgeImage;
 use crate::home::{HomeConnection, Packet, RemoteStackImage};

@@ -8,7 +8,7 @@ use netstack::{PrecopiedSockets, SocketCopy};
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 
-use crate::bridge::pair_pool::SocketPairPool;
+use crate::bridge::image::pair_pool::SocketPairPool;
 use crate::bridge::{SocketImage, SocketKey};
 use crate::error::NetError;
 use crate::image::NetImage;

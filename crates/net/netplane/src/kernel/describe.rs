@@ -9,7 +9,8 @@ use sys::net::kernel_tcp::{Record, Role};
 
 use super::descriptors::Descriptors;
 use super::{KernelTcp, decode};
-use crate::bridge::{info, state_name};
+use crate::bridge::options::info;
+use crate::bridge::state_name;
 use crate::load::Traffic;
 
 impl KernelTcp {

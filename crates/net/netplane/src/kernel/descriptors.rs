@@ -11,7 +11,7 @@ use sys::Pid;
 use sys::net::kernel_tcp::{Inspector, SocketAddress};
 
 use crate::bridge::Scan;
-use crate::bridge::processes::of_job;
+use crate::bridge::fds::processes::of_job;
 
 /// The job's sockets at one time, by inode.
 #[derive(Debug, Default)]

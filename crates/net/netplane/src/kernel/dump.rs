@@ -15,7 +15,7 @@ use sys::net::kernel_tcp::{Record, Role};
 
 use super::descriptors::Descriptors;
 use super::{KernelTcp, decode, obstacles, queues};
-use crate::bridge::kernel_options::SocketOptions;
+use crate::bridge::options::kernel_options::SocketOptions;
 use crate::bridge::{BridgeImage, Connect, Family, ProgramSocket, SocketImage};
 use crate::freeze::Freeze;
 use crate::image::preview::NetPreview;

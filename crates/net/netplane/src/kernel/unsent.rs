@@ -16,7 +16,7 @@ use sys::socket::{int_option, set_int_option};
 use super::KernelTcp;
 use super::takeover::binding::Binding;
 use crate::bridge::abi;
-use crate::bridge::socket_level::SEND_BUFFER_LOCK;
+use crate::bridge::options::socket_level::SEND_BUFFER_LOCK;
 
 /// Two full-sized TSO segments, so that one is ready while the program is woken for the next.
 const UNSENT_BYTES_MAX: i32 = 128 << 10;

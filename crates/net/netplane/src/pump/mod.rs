@@ -36,9 +36,9 @@ use self::busy_poll::{BusyPoll, WINDOW};
 use self::commands::Mailbox;
 use self::cpu_pinning::CpuPinning;
 use self::packet_steering::PacketSteering;
-use crate::bridge::delegation::ThreadsImage;
-use crate::bridge::pair_pool::SocketPairPool;
-use crate::bridge::zero_copy::SlotPool;
+use crate::bridge::data::delegation::ThreadsImage;
+use crate::bridge::image::pair_pool::SocketPairPool;
+use crate::bridge::socket::zero_copy::SlotPool;
 use crate::bridge::{Bridge, EVENTS_PER_ROUND, SOCKETS_PER_ROUND, SocketKey};
 use crate::capture::Captures;
 use crate::clock::Clock;
@@ -159,7 +159,7 @@ impl Pump {
         epoll.add(tun.as_fd(), TOKEN_TUN, Interest::IN | Interest::EDGE).map_err(watch("watch the TUN device"))?;
         epoll.add(listener.as_fd(), TOKEN_LISTENER, Interest::IN).map_err(watch("watch the seccomp listener"))?;
         epoll.add(mailbox.wake.as_fd(), TOKEN_COMMAND, Interest::IN).map_err(watch("watch the mailbox"))?;
-        if let Some(hook) = crate::bridge::keepalive_hook::get() {
+        if let Some(hook) = crate::bridge::options::keepalive_hook::get() {
             // An earlier plane of this process may have polled it.
             hook.set_polled(false);
             epoll

@@ -7,7 +7,7 @@ use sys::net::tun;
 
 use super::Pump;
 use crate::bridge::Bridge;
-use crate::bridge::zero_copy::RoundBudget;
+use crate::bridge::socket::zero_copy::RoundBudget;
 use crate::capture::pcapng::Direction;
 use crate::device::{self, BULK_LEN};
 use crate::eth0::forwarder::{self, Amount, Eth0Forwarder, MirrorTo, WHOLE};

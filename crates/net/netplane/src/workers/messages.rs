@@ -9,7 +9,7 @@ use crossbeam::channel::{Receiver, Sender, unbounded};
 use netstack::DivertedPacket;
 use sys::fd::epoll::EventFd;
 
-use crate::bridge::delegation::{Delegated, Returned};
+use crate::bridge::data::delegation::{Delegated, Returned};
 use crate::edge::GatewayFlow;
 
 /// Packets are dropped while this many messages are queued.

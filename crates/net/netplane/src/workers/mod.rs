@@ -32,7 +32,7 @@ use self::messages::{Report, Request};
 use self::pool::Pool;
 use self::scaling::Scaling;
 use crate::bridge::Bridge;
-use crate::bridge::delegation::{Recall, ThreadsImage};
+use crate::bridge::data::delegation::{Recall, ThreadsImage};
 use crate::clock::Clock;
 use crate::edge::Edge;
 

@@ -16,7 +16,7 @@ use sys::net::tun::Tun;
 use super::messages::{self, Inbox, Outbox, Report, Request};
 use super::queue_table::{FlowSlot, QueueTable};
 use super::worker::{self, Setup};
-use crate::bridge::pair_pool::THREAD_NAME;
+use crate::bridge::image::pair_pool::THREAD_NAME;
 use crate::clock::Clock;
 use crate::random::random;
 

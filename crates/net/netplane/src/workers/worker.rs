@@ -14,8 +14,8 @@ use sys::net::tun::Tun;
 
 use super::INTERVAL;
 use super::messages::{Inbox, Outbox, Report, Request};
-use crate::bridge::shard::Shard;
-use crate::bridge::zero_copy::{RoundBudget, SlotPool};
+use crate::bridge::data::shard::Shard;
+use crate::bridge::socket::zero_copy::{RoundBudget, SlotPool};
 use crate::bridge::{EVENTS_PER_ROUND, SOCKETS_PER_ROUND};
 use crate::clock::Clock;
 use crate::device::{self, BULK_LEN};

@@ -8,8 +8,13 @@
 //! that the thaw creates. That end is dropped, which closes the socket again after the queued data.
 //!
 //! A thaw recreates each pair with the same content and state, so that programs see no difference.
+//!
+//! `queued_data` reads and fills the pairs. `pair_pool` and `prepared` are what a target builds during pre-copy.
 
+pub(crate) mod pair_pool;
 pub(super) mod portable;
+pub(crate) mod prepared;
+mod queued_data;
 pub(super) mod queues;
 
 use std::cell::OnceCell;
@@ -27,19 +32,19 @@ use sys::process::seccomp::Listener;
 use sys::socket::unix::{self, Half};
 use sys::{fd, socket};
 
+use self::prepared::{Prepared, Reserved};
 use self::queues::{Copied, OmittedPair};
 use super::Bridge;
-use super::buffers::{Buffer, Size};
-use super::connect::fill_up;
+use super::calls::connect::fill_up;
 use super::native::NativeImage;
-use super::prepared::{Prepared, Reserved};
 use super::sockaddr::Family;
+use super::socket::buffers::{Buffer, Size};
 use super::socket::{BridgeOptions, Connected, Connecting, End, Ended, Listening, Phase, Socket, Undelivered};
 use crate::error::NetError;
 use crate::freeze::Freeze;
 use crate::queues::Update;
 
-use super::queued_data::{QueuedData, peek, peek_from_start, write_queued};
+use self::queued_data::{QueuedData, peek, peek_from_start, write_queued};
 use crate::stack::Stack;
 use api::sockets::SocketKey;
 

@@ -8,7 +8,7 @@ use netstack::{Instant, SocketError, SocketId, Stack, State, TcpOptions};
 
 use super::{BridgeImage, Ended, PhaseImage, SocketImage, SocketKey};
 use crate::bridge::errno;
-use crate::bridge::kernel_options::SocketOptions;
+use crate::bridge::options::kernel_options::SocketOptions;
 
 /// A socket that a program holds.
 #[derive(Debug)]

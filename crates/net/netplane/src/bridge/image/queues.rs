@@ -13,7 +13,7 @@ use sys::{fd, socket};
 
 use super::{BridgeImage, SocketKey};
 use crate::bridge::Bridge;
-use crate::bridge::buffers::MINIMAL_BYTES;
+use crate::bridge::socket::buffers::MINIMAL_BYTES;
 use crate::bridge::socket::{Phase, Socket};
 use crate::error::NetError;
 use crate::queues::{Copies, Ledger, QueueKey, Span};

@@ -10,7 +10,7 @@ use rustc_hash::FxHashMap;
 use super::connection::Repair;
 use super::ports::{EphemeralPorts, leave_repair};
 use super::set_reuse;
-use crate::bridge::kernel_options::SocketOptions;
+use crate::bridge::options::kernel_options::SocketOptions;
 use crate::bridge::{Connect, Family, ProgramSocket};
 use crate::image::preview::NetPreview;
 use crate::kernel::KernelTcp;

@@ -24,7 +24,7 @@ use self::connection::Repair;
 use self::ports::EphemeralPorts;
 use super::path::{Mode, Selector};
 use super::{KernelTcp, decode};
-use crate::bridge::kernel_options::SocketOptions;
+use crate::bridge::options::kernel_options::SocketOptions;
 use crate::bridge::{BridgeImage, Connect, Family, ProgramSocket};
 
 const SOMAXCONN: &str = "/proc/sys/net/core/somaxconn";

@@ -12,7 +12,7 @@ use libc::{IPPROTO_IP, IPPROTO_IPV6, IPPROTO_TCP, SOL_SOCKET};
 use netstack::Reuse;
 use sys::socket::{self, int_option, set_int_option};
 
-use crate::bridge::kernel_options::SocketOptions;
+use crate::bridge::options::kernel_options::SocketOptions;
 use crate::bridge::sockaddr::{Family, Given, Purpose};
 
 /// `SO_REUSEPORT` avoids conflicts with listeners, and `SO_REUSEADDR` those with the connections of any user.

@@ -8,7 +8,7 @@ use sys::Pid;
 use sys::process::fetch_descriptor;
 use sys::socket::unix;
 
-use crate::bridge::processes::{of_job, sockets_of};
+use crate::bridge::fds::processes::{of_job, sockets_of};
 use crate::bridge::takeover::Lineage;
 
 pub(super) struct Owners {
