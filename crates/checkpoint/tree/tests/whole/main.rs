@@ -1,32 +1,11 @@
 //! Tests that start, dump and restore real processes. They need root.
 
-mod copied_files;
-mod credentials;
-mod disks;
-mod early_pairs;
-mod exits;
 mod files;
-mod forks;
-mod inbox;
-mod inventory;
-mod limits;
-mod mounts;
-mod node;
-mod node_sockets;
-mod overlay;
-mod partial_syscalls;
-mod post_copy;
+mod memory;
 mod processes;
 mod sandbox;
-mod seccomp;
-mod servers;
-mod sessions;
-mod shared;
-mod socket_names;
+mod sockets;
 mod support;
-mod terminals;
-mod timers;
-mod tmpfs;
 
 use std::process::ExitCode;
 
@@ -40,35 +19,35 @@ fn main() -> ExitCode {
     if !arguments.list {
         // The labs of other tests unmount their disks. A job's nested namespace would keep one, which is an obstacle.
         sys::namespaces::unshare(sys::namespaces::Namespaces::MOUNT).expect("the tests run as root");
-        node::shell("mount --make-rprivate /").expect("mount is installed");
+        support::node::shell("mount --make-rprivate /").expect("mount is installed");
     }
     // Every test runs several processes, so more parallelism only distorts timing on a small machine.
     arguments.test_threads.get_or_insert(2);
     let all = [
         sandbox::trials(),
-        mounts::trials(),
-        node_sockets::trials(),
-        socket_names::trials(),
-        tmpfs::trials(),
+        sandbox::mounts::trials(),
+        sockets::node_sockets::trials(),
+        sockets::socket_names::trials(),
+        files::tmpfs::trials(),
         processes::trials(),
-        servers::trials(),
-        shared::trials(),
-        early_pairs::trials(),
-        inbox::trials(),
-        exits::trials(),
+        processes::servers::trials(),
+        processes::shared::trials(),
+        sockets::early_pairs::trials(),
+        sandbox::inbox::trials(),
+        processes::exits::trials(),
         files::trials(),
-        inventory::trials(),
-        copied_files::trials(),
-        seccomp::trials(),
-        forks::trials(),
-        post_copy::trials(),
-        credentials::trials(),
-        limits::trials(),
-        overlay::trials(),
-        timers::trials(),
-        sessions::trials(),
-        terminals::trials(),
-        partial_syscalls::trials(),
+        files::inventory::trials(),
+        files::copied_files::trials(),
+        processes::seccomp::trials(),
+        memory::forks::trials(),
+        memory::post_copy::trials(),
+        processes::credentials::trials(),
+        processes::limits::trials(),
+        files::overlay::trials(),
+        processes::timers::trials(),
+        processes::sessions::trials(),
+        processes::terminals::trials(),
+        processes::partial_syscalls::trials(),
     ];
     let trials: Vec<Trial> = all.into_iter().flatten().collect();
     libtest_mimic::run(&arguments, trials).exit_code()

@@ -7,7 +7,7 @@ use checkpoint::{Mount, Sandbox, SandboxSpec, Source, Target};
 use libtest_mimic::Trial;
 
 use crate::ensure;
-use crate::node::{ask, expect, migrate, on_own_node, prepare, python, sandbox, shell};
+use crate::support::node::{ask, expect, migrate, on_own_node, prepare, python, sandbox, shell};
 use crate::support::{Job, Moment, Outcome, Precopy, Wire, slow_trial, trial};
 
 pub fn trials() -> Vec<Trial> {

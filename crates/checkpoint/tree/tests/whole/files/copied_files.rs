@@ -5,8 +5,8 @@ use std::fs;
 use checkpoint::{HeldFile, Usage};
 use libtest_mimic::Trial;
 
-use crate::disks::Disks;
 use crate::ensure;
+use crate::support::disks::Disks;
 use crate::support::{Outcome, trial};
 
 pub fn trials() -> Vec<Trial> {

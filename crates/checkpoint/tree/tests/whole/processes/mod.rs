@@ -1,5 +1,16 @@
 //! Process and thread state survives migrations between sandboxes.
 
+pub mod credentials;
+pub mod exits;
+pub mod limits;
+pub mod partial_syscalls;
+pub mod seccomp;
+pub mod servers;
+pub mod sessions;
+pub mod shared;
+pub mod terminals;
+pub mod timers;
+
 use checkpoint::{Event, ExitStatus};
 use libtest_mimic::Trial;
 

@@ -12,7 +12,7 @@ use libtest_mimic::Trial;
 use sys::socket;
 
 use crate::ensure;
-use crate::node::{Fallible, ask, expect, migrate, on_own_node, prepare, python, shell};
+use crate::support::node::{Fallible, ask, expect, migrate, on_own_node, prepare, python, shell};
 use crate::support::{Outcome, trial};
 
 pub fn trials() -> Vec<Trial> {

@@ -1,5 +1,10 @@
 //! Open files survive migrations.
 
+pub mod copied_files;
+pub mod inventory;
+pub mod overlay;
+pub mod tmpfs;
+
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::net::UnixStream;
 use std::path::Path;

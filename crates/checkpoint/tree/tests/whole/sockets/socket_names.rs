@@ -7,7 +7,7 @@ use checkpoint::{Mount, Source, Target};
 use libtest_mimic::Trial;
 
 use crate::ensure;
-use crate::node::{Prepared, expect, migrate, on_own_node, prepare, python, sandbox, shell};
+use crate::support::node::{Prepared, expect, migrate, on_own_node, prepare, python, sandbox, shell};
 use crate::support::{Job, Outcome, Wire, trial};
 
 pub fn trials() -> Vec<Trial> {

@@ -1,5 +1,8 @@
 //! Namespaces and init.
 
+pub mod inbox;
+pub mod mounts;
+
 use checkpoint::{ClockOffsets, Error, Event, ExitStatus, Sandbox, SandboxSpec};
 use libtest_mimic::Trial;
 use sys::proc::Proc;

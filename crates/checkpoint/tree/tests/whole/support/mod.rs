@@ -1,5 +1,8 @@
 //! Helpers for all tests.
 
+pub mod disks;
+pub mod node;
+
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::OwnedFd;

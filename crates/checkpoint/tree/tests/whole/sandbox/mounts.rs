@@ -10,7 +10,7 @@ use checkpoint::{Mount, Sandbox, SandboxSpec, Source};
 use libtest_mimic::Trial;
 
 use crate::ensure;
-use crate::node::{expect, on_own_node, python, shell};
+use crate::support::node::{expect, on_own_node, python, shell};
 use crate::support::{Outcome, command, read_all, trial};
 
 pub fn trials() -> Vec<Trial> {

@@ -30,7 +30,7 @@ pub fn trials() -> Vec<Trial> {
 fn start(seed: u32) -> Fallible<(Job, tempfile::TempDir)> {
     let directory = tempfile::tempdir()?;
     let program = directory.path().join("post_copy");
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/whole/post_copy.c");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/whole/memory/post_copy.c");
     ensure!(Command::new("cc").args(["-O1", "-pthread", source, "-o"]).arg(&program).status()?.success(), "cc failed");
     let mut job = Job::start(&[program.to_str().ok_or("the path isn't UTF-8")?, &seed.to_string()])?;
     command(&mut job, "fill")?;

@@ -12,8 +12,8 @@ use checkpoint::{HeldFile, Mismatch, Offer, Usage};
 use checkpoint_sandbox::files::requirements::Role;
 use libtest_mimic::Trial;
 
-use crate::disks::Disks;
 use crate::ensure;
+use crate::support::disks::Disks;
 use crate::support::{Outcome, trial};
 
 pub fn trials() -> Vec<Trial> {
