@@ -1,8 +1,29 @@
 //! Pre-copy of queued socket data.
 //!
-//! Each queue is a window on a stream whose bytes never change. The source's [`Ledger`] knows which part of each stream
-//! the target has, and sends only the rest. The target's [`Copies`] mirror the queues. The freeze is one more such round:
-//! its image has the last updates, and omits the queues themselves.
+//! # The problem
+//!
+//! A server with 500 slow clients can have a megabyte queued for each, which would take the pause four seconds at 1
+//! Gbit/s. Copying the queues early isn't enough, because they keep moving: the client acknowledges bytes at one end,
+//! and the program appends at the other. Nor can a copy be recognized by its addresses and length. A new connection
+//! from the same port may have queued as many bytes, and would be restored with the data of its predecessor.
+//!
+//! # The rule
+//!
+//! Each queue is a window on a stream whose bytes never change, so a [`Span`] of offsets identifies its content, and
+//! the span's incarnation identifies the stream. The source's [`Ledger`] remembers the span that the target's
+//! [`Copies`] have of each queue. If the queue starts within that span and doesn't end before it, only the new bytes
+//! are sent. Otherwise all are.
+//!
+//! ```text
+//! offset          1000      4000      9000      12000
+//! target's copy   [-------------------)
+//! queue now                 [-------------------)
+//! update                    [keep 5000|3000 new )
+//! ```
+//!
+//! The freeze is one more such round: its image has the last updates, and only the lengths of the queues. The target
+//! rejects an image for which a copy is missing or has another length. A queue shorter than [`QUEUE_BYTES_MIN`] stays
+//! in the image.
 
 use std::ops::Range;
 

@@ -1,8 +1,31 @@
 //! Completes the descriptors of the [`baseline`] during pre-copy, so that the pause needn't touch the unchanged ones.
 //!
-//! A *settled* socket has its final flags, and the event that adding its watch raised has been consumed. Otherwise a
-//! program with edge-triggered watches would resume with a spurious EPOLLOUT for each connection. In the pause, the
-//! events that were pending on the source are raised again, and a changed socket becomes an ordinary early one.
+//! # The problem
+//!
+//! An edge-triggered epoll watch has state that the restore can get wrong in two ways. Adding the watch raises an event
+//! if its socket is ready, and an idle connection is always writable. So a server with 10,000 idle connections would
+//! resume with 10,000 spurious EPOLLOUT events, and handle them before the requests that have waited during the pause.
+//! But if the target simply consumed all events, it would also consume one that the program hadn't collected on the
+//! source. No further edge follows, and the program never reads that request.
+//!
+//! # The rule
+//!
+//! A spurious event is harmless and a lost one isn't, so an event is suppressed only if the source has confirmed that
+//! none is pending.
+//!
+//! During pre-copy, each socket that is installed as its entry describes becomes *settled*: it gets its final flags,
+//! and the initial event of its watch is consumed. epoll_wait(2) can't select watches, so the events of the instance's
+//! other watches are raised again at once, with `EPOLL_CTL_MOD`. In the pause, [`reconcile`] decides for each settled
+//! socket:
+//!
+//! | The socket on the source | On the target |
+//! | --- | --- |
+//! | is unchanged, and has no event pending | Nothing is done |
+//! | is unchanged, and has or may have an event pending | The event is raised |
+//! | has changed | It becomes an ordinary early socket again, with its event raised, and is compared with the image like any other |
+//!
+//! An unchanged socket is also treated like the last case if its epoll instance isn't kept, or if another watch needs
+//! its fd. The image omits it, so it is added from its entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,4 +1,29 @@
 //! Finds and sends the dirty pages of a running process.
+//!
+//! # The problem
+//!
+//! The pause sends only the pages that count as dirty, so a page that counts as clean must be equal on both nodes. The
+//! process keeps writing during a round. If a round read a page and then marked it as clean, a write between the two
+//! steps would be in neither this round nor the next, and the job would resume with the old bytes.
+//!
+//! # The rule
+//!
+//! A page is marked as clean *before* it is read. One `PAGEMAP_SCAN` both reports the dirty pages and write-protects
+//! them, and any later write makes the page dirty again. At worst the page is sent twice, so a round protects only
+//! [`WINDOW_BYTES`] ahead of its reading.
+//!
+//! There are three cases in which that isn't enough:
+//!
+//! * **A page is protected but not sent**, because its mapping has changed during the scan or the read has failed. Its
+//!   address is added to `unread`, and the next pass reads all pages there, whatever their protection says. New
+//!   mappings start in that set too.
+//! * **A device writes without a fault.** A database starts an `O_DIRECT` read, the round protects and reads the
+//!   buffer, and then the disk fills it. So in a process that may read directly, a round waits between protecting and
+//!   reading until the reads in progress have ended. When it first notices such a process, it sends that round's pages
+//!   again.
+//! * **The kernel has only soft-dirty bits** (before Linux 6.7). Listing and clearing them are separate calls, and the
+//!   second clears all bits of the process. The process is therefore stopped from before the listing until after the
+//!   clearing, and its pages are read once it runs again.
 
 use std::io;
 use std::os::fd::AsFd;

@@ -1,11 +1,41 @@
 //! Keeps each anonymous mapping of the source in one piece on the target, because mremap(2) fails across two.
 //!
-//! When a layout closes the gap between two areas that the target has filled separately, the kernel can't merge them. A
-//! *seam* remains at the start of the upper one. If a mapping of the source extends across a seam, the target must unmap
-//! the part above it and extend the part below. An additional layout with a *hole* makes it do so.
+//! # The problem
+//!
+//! The target follows each new layout with as little work as possible: it keeps the addresses that stay mapped, with
+//! their pages, and maps only the rest. The kernel merges two neighboring mappings only if they don't each have their
+//! own `anon_vma`, the reverse map that a mapping gets with its first page. So two mappings that the target has filled
+//! separately stay two, even when the gap between them closes. A *seam* remains at the start of the upper one.
+//!
+//! For example, a program has the buffers A and B during the first round. It then unmaps both, and maps one buffer C in
+//! their place:
+//!
+//! ```text
+//! source, round 1   [   A   ]     [   B   ]
+//! source, round 2   [          C          ]
+//! target, round 2   [   A   + gap |   B   ]    all bytes are right, but `|` is a seam
+//! ```
+//!
+//! Nothing fails during the migration. Later the program grows C with mremap(2), and gets an EFAULT that is impossible
+//! on the source.
+//!
+//! # The rule
+//!
+//! The source predicts the target's seams from the layouts that it has sent. If one of its mappings extends across a
+//! seam, the part above the seam becomes a *hole*: an additional layout omits it, so the target unmaps it, and the real
+//! layout that follows extends the part below.
+//!
+//! ```text
+//! with the hole     [   A   + gap ]
+//! the real layout   [          C          ]
+//! ```
+//!
+//! The pages in a hole must be sent again. In the example that costs nothing, because C is new and has no page of which
+//! the target's copy is valid. If it has such pages, the program has instead filled the gap with a separate mmap(2),
+//! and can't rely on a single mapping. The seam is then removed only if that resends at most [`RESENT_MAX_BYTES`].
 //!
 //! A seam can also lie between the parts of a [split mapping](crate::splits), which the program may join after the
-//! migration.
+//! migration. Unrelated neighbors look like such parts too, so the limits for those holes are lower.
 
 use checkpoint_model::image::layout::{Area, AreaFlags, ProcessLayout, Protection};
 use checkpoint_model::ranges::{Span, SpanSet};

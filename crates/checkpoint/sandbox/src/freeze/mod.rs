@@ -1,10 +1,28 @@
 //! Stops every thread of a job, or of one process.
 //!
-//! Threads and processes can appear while others are being stopped. Children of a traced thread are traced from their
-//! creation, and the lists are reread until they are stable, so on return no thread is running. A thread in
-//! uninterruptible sleep (a parent in vfork, slow disk I/O) can't be stopped. All threads are then resumed so that its
-//! wait can finish, and the freeze is retried. After a timeout the error names the thread and its wait channel, and
-//! [`sys::ptrace::detach_pending`] detaches from that thread later.
+//! # The problem
+//!
+//! A dump is consistent only if no thread runs, and it needs ptrace to read registers and to inject syscalls. But
+//! ptrace stops one thread at a time, and the others keep running meanwhile:
+//!
+//! * They create threads and processes. If a thread forks after the list was read, stopping the listed threads leaves a
+//!   child running, which can change shared memory during the dump.
+//! * They wait for each other. A parent in vfork(2) can't stop until its child has called execve(2). If the child is
+//!   stopped first, waiting for the parent never ends. A thread in slow disk I/O looks the same from outside.
+//! * They call execve(2), which can deadlock with the tracer: see [`exec_guard`].
+//!
+//! # The rule
+//!
+//! The children of a traced thread are traced from their creation, so only threads that aren't seized yet can create
+//! unknown ones. [`stop_all`] therefore seizes and stops the listed threads, compares them with `/proc`, and repeats
+//! that until it finds no new thread. On return none is running.
+//!
+//! If no further thread stops for [`ATTEMPT_TIMEOUT`], the attempt ends and *all* threads are resumed, since any of
+//! them may be the one that the straggler waits for. The job runs until the straggler has left the kernel and
+//! [`sys::ptrace::detach_pending`] has released it, and then the next attempt starts. This keeps the job serving while
+//! it can't be frozen. After [`FREEZE_TIMEOUT`], the error names the thread and its wait channel.
+//!
+//! Each stop interrupts a blocking system call, even in a failed attempt. [`interruption`] hides that from the program.
 
 pub mod exec_guard;
 pub mod interruption;

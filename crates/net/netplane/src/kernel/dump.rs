@@ -1,7 +1,33 @@
-//! Makes an image of the kernel's sockets, by importing them into a stack that never runs, the *mirror*.
+//! Makes an image of the kernel's sockets, by importing them into a stack that never runs, the *mirror*. The image is
+//! then that of the user-space stack, so either engine can restore it.
 //!
-//! The sockets are only read, so an abort has nothing to undo. Their output is held from before the first read, so no peer has seen a
-//! later state than the image's. A packet that another CPU was already delivering can make the sockets disagree; they are then read again.
+//! # The problem
+//!
+//! Stopping a job doesn't stop its kernel sockets. They still receive, acknowledge and retransmit. Suppose that a
+//! socket is read with 1000 bytes received, and then acknowledges 500 more. The peer discards those bytes. The restored
+//! socket waits for them, the peer can't send them again, and the connection hangs.
+//!
+//! `TCP_REPAIR` would read a socket through its fd, so it can't reach the connections in an accept queue or those that
+//! the program has closed. It also changes the socket, which an abort would have to undo.
+//!
+//! # The rule
+//!
+//! The sockets are only read, with eBPF, and their output is [held](KernelTcp::park) from before the first read. A
+//! socket may still change afterwards, but no peer learns of it, so no peer has seen a later state than the image's. To
+//! a peer, anything that the image lacks is a lost packet. An abort only releases the packets.
+//!
+//! Input is held too, but another CPU may already be delivering a packet, so one pass over the sockets can still be
+//! inconsistent. For example, a handshake completes, and the iterator skips an unrelated connection in the same hash
+//! bucket, which the image would then lack. [`KernelTcp::read`] therefore checks that
+//!
+//! * it has found as many sockets as the kernel counts,
+//! * each connection that waits to be accepted is in the queue of a listener, and
+//! * a socket's options haven't changed while they were read.
+//!
+//! If a check fails, all sockets are read again, up to [`ATTEMPTS`] times.
+//!
+//! Idle connections are sent during pre-copy. The pause compares the whole [`Record`] of each with the one that was
+//! sent, so it needn't know what could have changed one.
 
 use std::io;
 use std::os::fd::AsFd;

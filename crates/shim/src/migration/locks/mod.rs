@@ -1,9 +1,31 @@
 //! Hands the job's file locks to the target without letting another process have them in between.
 //!
+//! # The problem
+//!
+//! If both nodes see the same file, the target can take an exclusive lock only after the source has released it, and
+//! the kernel gives a free lock to any process that asks. For example, a job is paused in the middle of an SQLite
+//! transaction, and a backup script waits for the database. If the script gets the lock, it takes the job's journal for
+//! that of a crashed writer and rolls it back. The job then resumes, and commits half a transaction.
+//!
+//! # The rule
+//!
+//! A process can't lock a file that it hasn't opened. So releasing a lock is safe if no *outsider* has the file open,
+//! and none can open it:
+//!
+//! 1. While the job runs, the [`gate`] starts to note who opens the file. Only then is `/proc` searched for outsiders
+//!    that have it open already, so that none falls between the two.
+//! 2. The pause closes the gate, and an outsider's open(2) waits from then on. The slow search is repeated only for a
+//!    file that isn't known to be private, or if an outsider has passed the gate.
+//! 3. The locks are released as the last step before the commit. The gate stays closed until the migration has
+//!    committed, or an abort has taken them again.
+//!
+//! The gate sees only this kernel, so it can't protect a file on a network file system. The first row that applies
+//! decides:
+//!
 //! | The file | Its locks on the source |
 //! | --- | --- |
 //! | is copied, or goes into a checkpoint | stay; the target locks another inode, or nothing |
-//! | is local, and no process outside the job has it open | are released for the target, while the [`gate`] delays others that open it |
+//! | is local, and no process outside the job has it open | are released for the target, behind the gate |
 //! | has only shared locks | stay until the commit, and so overlap with the target's |
 //! | has an exclusive lock | are an obstacle, unless the job allows a gap ([`LockedFile::obstacle`]) |
 //!

@@ -1,4 +1,39 @@
 //! The pause: stops the job and sends its remaining state (the residual), and then the packets that arrive for it.
+//!
+//! # The problem
+//!
+//! The job's state is held by its processes, by the net thread, by the shim's pipes and by the disk, and the target
+//! must get all of it as of one instant. Taking the parts one after another is correct, but every step adds to the
+//! downtime. Taking them all at once is wrong. If the sockets' image were taken while a thread still ran, that thread
+//! could read a request that the image still has in its queue, and the job would execute the request a second time on
+//! the target.
+//!
+//! # The rule
+//!
+//! The processes are stopped first, because they change all other parts. After that the parts are taken in parallel,
+//! and only these orders are kept:
+//!
+//! ```text
+//! main thread   stop threads | streams | last pages, output | dump processes | events | process image | wait | locks
+//! net thread                 | freeze the sockets ..........|
+//! sender                                                    | sockets' image |
+//! daemon                     | last round of files ..........................................................|
+//! ```
+//!
+//! | This step | precedes | because |
+//! | --- | --- | --- |
+//! | The output | the image of the standard streams | the target continues the log from that image |
+//! | The sockets' image | the process image | the target can then rebuild the network during the dump |
+//! | The sockets' freeze | reading the pending epoll events | it delivers data, and so raises events. One that the image lacks would leave a request unread on the target |
+//! | The last round of files | the end of the image | the target may take the job as soon as it has that end |
+//! | All else | releasing the [locks](crate::migration::locks) | they should be free for as short a time as possible |
+//!
+//! Until the state machine has sent that end, `ResidualEnd`, any failure simply resumes the job. Afterwards the source
+//! needs the target's promise or a fence: see [`handoff`].
+//!
+//! With a limit on the downtime, the image is due early enough for the round trips that must follow it. A step that is
+//! cut short by that deadline fails with an error of its own, which [`Driver::unless_overdue`] replaces by the real
+//! cause.
 
 use std::io;
 use std::net::Shutdown;
