@@ -1,7 +1,5 @@
 //! Dumps and restores a job's file descriptors (fds).
 //!
-//! This crate is an internal part of `checkpoint`. Its interface may change in any release.
-//!
 //! | module | contents |
 //! | --- | --- |
 //! | `scan`, `fd_query` | listing the fds, and finding those that share an open file description |

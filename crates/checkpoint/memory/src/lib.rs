@@ -1,7 +1,5 @@
 //! Transfers a job's memory: pre-copy with dirty page tracking on the source, and writing into stubs on the target.
 //!
-//! This crate is an internal part of `checkpoint`. Its interface may change in any release.
-//!
 //! The source's [`Tracker`] sends layouts (the mappings) and chunks (their content) through a
 //! [`sink`] to the target's [`Filler`].
 //!

@@ -1,7 +1,5 @@
 //! The types that all layers of `checkpoint` share.
 //!
-//! This crate is an internal part of `checkpoint`. Its interface may change in any release.
-//!
 //! | module | content |
 //! | --- | --- |
 //! | [`image`] | the serialized process tree, with its memory layout and descriptors |

@@ -1,7 +1,5 @@
 //! The namespaces that a job runs in, their init, and the freezing of its threads.
 //!
-//! This crate is an internal part of `checkpoint`. Its interface may change in any release.
-//!
 //! | module | content |
 //! | --- | --- |
 //! | [`sandbox`] | the owner's handle: creates the namespaces, and starts and pauses programs |

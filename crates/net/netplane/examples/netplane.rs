@@ -191,8 +191,7 @@ impl Net {
                     // The sockets follow the process.
                     0 => {
                         home.add_relay(OwnedFd::from(theirs).into(), peer);
-                        let (stack, packets) = connection.fetch(self.step + 1, 0, Duration::from_secs(10))?;
-                        (image.stack, image.packets) = (Some(Box::new(stack)), packets);
+                        image.fetch_stack(&connection, self.step + 1, Duration::from_secs(10), &mut || Ok(()))?;
                     }
                     // The process moves to a third node.
                     _ => {

@@ -86,8 +86,8 @@ impl<'a> Phase<'a> {
             (Phase::Networked(networked), Action::Apply, Some(message)) => {
                 (Phase::Networked(networked.apply(message)?), None)
             }
-            // The source didn't mark the end of the sockets' image: it is an old release, or the sockets are
-            // home-routed.
+            // The source marks the end of the sockets' image only if that has the stack, and so not for home-routed
+            // sockets.
             (Phase::Receiving(receiving), Action::Prepare, Some(Message::ResidualEnd(end))) => {
                 receiving.sections.check(&end.sections)?;
                 let restored = receiving.make_network(shared, on_progress)?.restore(end)?;

@@ -115,8 +115,7 @@ impl Handler for Native {
             protocol,
             interface: if domain == libc::AF_PACKET && !is_obsolete { packet::interface(fd, &local)? } else { None },
             memberships: multicast::of(fd, member, domain)?,
-            // With an address, an earlier release rejects a SOCK_PACKET socket instead of restoring it without its
-            // protocol.
+            // A SOCK_PACKET socket has an address in the image even if it isn't bound.
             local: (is_obsolete || is_bound(domain, &local)).then(|| ByteBuf::from(local)),
             remote: remote.map(ByteBuf::from),
             options: options(fd, domain),

@@ -164,7 +164,7 @@ pub struct Current {
     host: Option<HostNames>,
     values: Values,
     entries: Vec<Entry>,
-    /// The rejected sysctls of the offer, about which the preflight has warned. Earlier releases offer none.
+    /// The rejected sysctls of the offer, about which the preflight has warned. `None` if it had no sysctls.
     announced: Option<Vec<String>>,
 }
 
@@ -304,7 +304,7 @@ fn describe((path, value): &(String, ByteBuf), error: &io::Error) -> String {
     format!("{}={} ({})", path.replace('/', "."), String::from_utf8_lossy(value).trim(), error.kind())
 }
 
-/// Restores the addresses, routes and rules in a process's network namespace. Images of earlier releases have none.
+/// Restores the addresses, routes and rules in a process's network namespace. Some checkpoint files have none.
 pub fn restore_network(process: Pid, wanted: &[Entry]) -> Result<()> {
     if wanted.is_empty() {
         return Ok(());

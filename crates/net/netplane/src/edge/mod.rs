@@ -48,7 +48,7 @@ pub(crate) struct EdgeImage {
 }
 
 impl EdgeImage {
-    /// The state of a job that has not run yet. The default is that of a job from a release without gateways.
+    /// The state of a job that has not run yet. The default is that of a checkpoint file that predates gateways.
     pub(crate) fn of_new_job() -> EdgeImage {
         EdgeImage { flows: FlowsImage::of_new_job(), ..EdgeImage::default() }
     }

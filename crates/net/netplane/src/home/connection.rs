@@ -46,17 +46,11 @@ impl HomeConnection {
         (*self.relay.into_inner().unwrap_or_else(PoisonError::into_inner), self.stats)
     }
 
-    /// Freezes the home's stack for the next owner, which will have `epoch`. Returns the stack's image, and the
-    /// buffered non-TCP packets from sequence number `packet` on, with their numbers.
+    /// Freezes the home's stack for the next owner, which will have `epoch`. Returns the stack's image, the
+    /// buffered non-TCP packets from sequence number `packet` on, with their numbers, and the job's translated flows.
     ///
-    /// # Errors
-    /// The home refuses, the connection fails, or nothing arrives for `limit`.
-    pub fn fetch(&self, epoch: u64, packet: u64, limit: Duration) -> io::Result<(StackImage, Vec<(u64, Packet)>)> {
-        self.fetch_all(epoch, packet, limit, &mut || Ok(())).map(|(stack, packets, _)| (stack, packets))
-    }
-
-    /// Also returns the job's translated flows. See [`crate::NetImage::fetch_stack`].
-    pub(crate) fn fetch_all(
+    /// Fails if the home refuses, the connection fails, or nothing arrives for `stall_timeout`.
+    pub(crate) fn fetch(
         &self,
         epoch: u64,
         packet: u64,

@@ -58,7 +58,6 @@ pub(super) enum Frame<'a> {
     /// From home: a chunk of the result of [`Call::Image`] or [`Call::Report`], sent before the response.
     Piece { bytes: &'a [u8] },
     /// From home: a chunk of the job's translated flows, sent before the response to [`Call::Image`] if the job uses gateways.
-    /// A release without gateways rejects this frame, which aborts the migration.
     Flows { bytes: &'a [u8] },
     /// To home: the process now runs on the sender's node under `epoch`, so close the previously active connection. The
     /// process's kernel has received all non-TCP packets numbered below `packet`.

@@ -43,9 +43,6 @@ impl NetImage {
 
     /// Completes the image of a home-routed job with the sockets from its home node, which freezes them for the owner
     /// with `epoch`. `on_progress` is called whenever a part has arrived, and ends the fetch by failing.
-    ///
-    /// # Errors
-    /// As [`HomeConnection::fetch`].
     pub fn fetch_stack(
         &mut self,
         home: &HomeConnection,
@@ -54,7 +51,7 @@ impl NetImage {
         on_progress: &mut dyn FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
         let packet = self.away.as_ref().map_or(0, RemoteStackImage::packet);
-        let (stack, packets, flows) = home.fetch_all(epoch, packet, stall_timeout, on_progress)?;
+        let (stack, packets, flows) = home.fetch(epoch, packet, stall_timeout, on_progress)?;
         (self.stack, self.packets, self.edge.flows) = (Some(Box::new(stack)), packets, flows);
         Ok(())
     }

@@ -18,7 +18,7 @@ use sys::socket::{self, diag};
 /// The job's own socket at the source.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Predecessor<'a> {
-    /// The files of all the job's sockets. Empty in images from earlier releases.
+    /// The files of all the job's sockets. Empty in some checkpoint files.
     pub files: &'a [SocketFileIdentity],
     /// The inode of the socket itself.
     pub socket: u64,

@@ -33,6 +33,7 @@ use sys::socket::unix::{self, Half};
 use sys::{fd, socket};
 
 use self::prepared::{Prepared, Reserved};
+use self::queued_data::{QueuedData, peek, peek_from_start, write_queued};
 use self::queues::{Copied, OmittedPair};
 use super::Bridge;
 use super::calls::connect::fill_up;
@@ -43,8 +44,6 @@ use super::socket::{BridgeOptions, Connected, Connecting, End, Ended, Listening,
 use crate::error::NetError;
 use crate::freeze::Freeze;
 use crate::queues::Update;
-
-use self::queued_data::{QueuedData, peek, peek_from_start, write_queued};
 use crate::stack::Stack;
 use api::sockets::SocketKey;
 

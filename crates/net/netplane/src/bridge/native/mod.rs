@@ -8,7 +8,7 @@
 //!
 //! * Other processes that share the native socket get the pair's end at their own next call that needs it.
 //! * While the native socket is open anywhere, the bridge keeps the program's end, so that the last close of either
-//!   shows as a hang-up on the pair. [`self::close_detection`] detects closed native sockets.
+//!   shows as a hang-up on the pair. [`close_detection`] detects closed native sockets.
 //! * A native listener is made readable by a connection over `lo`, which costs ten times as much as a byte in a pair.
 //!   Once any process has the pair, processes with the native listener are therefore woken only for connections that
 //!   stay unaccepted.

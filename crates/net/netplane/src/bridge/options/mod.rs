@@ -1,6 +1,6 @@
 //! Emulation of getsockopt(2) and setsockopt(2) for TCP sockets.
 //!
-//! TCP and IP options are stored in the stack; for `SOL_SOCKET` see [`self::socket_level`]. [`self::inert`] handles
+//! TCP and IP options are stored in the stack; for `SOL_SOCKET` see [`socket_level`]. [`inert`] handles
 //! those that the stack lacks. Unknown options fail with ENOPROTOOPT, as on a kernel built without them.
 //!
 //! `policy` gives the options that the bridge stores their effect, and `info` encodes `TCP_INFO`. `keepalive_hook` takes the keepalive options without a

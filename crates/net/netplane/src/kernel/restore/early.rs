@@ -48,7 +48,7 @@ impl Early {
 }
 
 impl KernelTcp {
-    /// Restores the connections of a preview. The pause restores those from a release whose previews lack the clock.
+    /// Restores the connections of a preview. The pause restores those of a checkpoint file whose previews lack the clock.
     pub(crate) fn restore_early(&mut self, preview: &NetPreview) -> io::Result<()> {
         let (Some(clock), injector) = (preview.clock, self.loopback.injector()) else { return Ok(()) };
         let ports = EphemeralPorts::read()?;

@@ -209,7 +209,7 @@ impl Rebuilt {
         ports::leave_repair(fd)?;
         set_reuse(fd, true)?;
         if let Endpoint::Listener(_, backlog, _) = self.socket.endpoint {
-            // The job may have lowered the limit since, or come from a release that sends its sysctls later.
+            // The job may have lowered the limit since, or come from a checkpoint file whose offer has no sysctls.
             if backlog > SOMAXCONN_DEFAULT
                 && std::fs::read_to_string(SOMAXCONN)?.trim().parse().is_ok_and(|max: u32| max < backlog)
             {
