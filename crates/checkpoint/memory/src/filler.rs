@@ -319,8 +319,7 @@ impl Filler {
                 object.description = description.clone();
                 continue;
             }
-            let page_size = layout.huge_objects.iter().find(|(id, _)| *id == description.id).map(|(_, size)| *size);
-            let huge = page_size.and_then(|page_size| {
+            let huge = description.huge_page_size.and_then(|page_size| {
                 let warn = |error: &io::Error| {
                     tracing::warn!(%error, bytes = description.size, "no huge pages for shared memory; using ordinary pages");
                 };
@@ -328,7 +327,7 @@ impl Filler {
             });
             let (file, huge) = match huge {
                 Some((file, mapping)) => (file, Some(mapping)),
-                None => (self.make(description, layout.unmapped.contains(&description.id))?, None),
+                None => (self.make(description, description.was_unmapped)?, None),
             };
             let read_only = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
             let object = Object { description: description.clone(), file, read_only, huge, written: SpanSet::new() };
@@ -561,11 +560,11 @@ mod tests {
             size,
             seals: 0,
             discards: SpanSet::new(),
+            huge_page_size: Some(2 << 20),
+            was_unmapped: false,
         };
         let mut filler = Filler::default();
-        filler
-            .take_objects(&Layout { objects: vec![object], huge_objects: vec![(0, 2 << 20)], ..Layout::default() })
-            .unwrap();
+        filler.take_objects(&Layout { objects: vec![object], ..Layout::default() }).unwrap();
         filler.pages(OBJECT_BASE, PAGE, b"data").unwrap();
         let mut read = [0; 4];
         filler.objects[&0].file.read_exact_at(&mut read, PAGE).unwrap();

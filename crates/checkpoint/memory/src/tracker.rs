@@ -540,11 +540,8 @@ impl Tracker {
                 })
                 .collect(),
             objects: self.objects.describe(is_last)?,
-            huge_objects: self.objects.huge(),
-            unmapped: self.objects.kept().map(|object| object.id).collect(),
-            // The caller's sink fills in these fields.
+            // The caller's sink fills in these fields, and the exit signals.
             namespaces: Namespaces::default(),
-            exit_signals: Vec::new(),
             zombies: Vec::new(),
         };
         self.spaces.values_mut().for_each(|space| space.note_sizes(&self.objects));

@@ -88,12 +88,8 @@ pub(crate) struct Protected {
 struct Object {
     description: SharedObject,
     file: File,
-    /// The size of its pages, if they are huge.
-    huge_page_size: Option<u64>,
     /// Whether a process currently maps it. Unmapped objects stay listed, because the target keeps their content.
     is_mapped: bool,
-    /// Whether it is copied even while unmapped, as large deleted files are.
-    is_kept: bool,
     /// Whether a mapping can change the content without updating the file's timestamps.
     is_writable: bool,
     /// Size and times of the file when it was last read.
@@ -135,7 +131,7 @@ impl Objects {
         let metadata = file.metadata()?;
         let identity = (fd::device_numbers(metadata.dev()), metadata.ino());
         if !self.objects.iter().any(|object| object.identity() == identity) {
-            self.add(kind, identity, file, true)?.is_kept = true;
+            self.add(kind, identity, file, true)?.description.was_unmapped = true;
         }
         Ok(())
     }
@@ -148,16 +144,6 @@ impl Objects {
     /// The size of an object as it was last described.
     pub fn size(&self, id: u32) -> u64 {
         self.objects.get(id as usize).map_or(0, |object| object.description.size)
-    }
-
-    /// The ids of the objects that use huge pages, with their page size.
-    pub fn huge(&self) -> Vec<(u32, u64)> {
-        self.objects.iter().filter_map(|object| Some((object.description.id, object.huge_page_size?))).collect()
-    }
-
-    /// The files that were given to [`Objects::keep`].
-    pub fn kept(&self) -> impl Iterator<Item = &SharedObject> {
-        self.objects.iter().filter(|object| object.is_kept).map(|object| &object.description)
     }
 
     fn add(
@@ -178,13 +164,13 @@ impl Objects {
             size: file.metadata()?.len(),
             seals: memfd::seals(&file)?,
             discards: SpanSet::new(),
+            huge_page_size: crate::hugetlb::page_size(&file)?,
+            was_unmapped: false,
         };
         self.objects.push(Object {
             description,
-            huge_page_size: crate::hugetlb::page_size(&file)?,
             file,
             is_mapped: true,
-            is_kept: false,
             is_writable,
             read: None,
             content: Content::default(),
@@ -349,7 +335,7 @@ impl Object {
 
     /// Whether the object is copied.
     fn is_due(&self) -> bool {
-        self.is_mapped || self.is_kept
+        self.is_mapped || self.description.was_unmapped
     }
 
     fn allocated(&self) -> io::Result<u64> {

@@ -1,4 +1,6 @@
 //! Describes the mappings of an address space, without their content.
+//!
+//! The fields that serde skips are encoded with the whole [`Layout`], by the module `stored`.
 
 use std::fmt;
 
@@ -9,28 +11,16 @@ use crate::image::namespaces::Namespaces;
 use crate::ranges::{Span, SpanSet};
 
 /// The address spaces of a job, and the shared memory that they map. Sent in full after every change.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Layout {
     /// One per process that has an address space of its own.
     pub processes: Vec<ProcessLayout>,
     /// Shared memory whose content is copied. Each object is listed once, however many processes map it.
     pub objects: Vec<SharedObject>,
     /// The namespaces in which the processes must be created.
-    #[serde(default)]
     pub namespaces: Namespaces,
-    /// Processes whose exit signal isn't SIGCHLD, with that signal; 0 means none.
-    #[serde(default)]
-    pub exit_signals: Vec<(u32, i32)>,
-    /// The ids of objects that no process mapped when the migration began. Deleted files among them are recreated on
-    /// disk rather than in memory.
-    #[serde(default)]
-    pub unmapped: Vec<u32>,
     /// Zombies that have to be created along with the living processes, because of their sessions.
-    #[serde(default)]
     pub zombies: Vec<Zombie>,
-    /// The ids of objects that use huge pages, with their page size. A target without such pages uses ordinary ones.
-    #[serde(default)]
-    pub huge_objects: Vec<(u32, u64)>,
 }
 
 /// A process that has exited and hasn't been reaped.
@@ -78,6 +68,9 @@ pub struct ProcessLayout {
     /// Applies to the first layout that lists the process.
     #[serde(default)]
     pub begins_as_parent: bool,
+    /// The signal that its parent gets when it exits, if that isn't SIGCHLD; 0 means no signal.
+    #[serde(skip)]
+    pub exit_signal: Option<i32>,
 }
 
 /// One mapping.
@@ -237,6 +230,12 @@ pub struct SharedObject {
     pub seals: u32,
     /// Offsets sent earlier that are now holes. Only the final layout lists them.
     pub discards: SpanSet,
+    /// Set if it uses huge pages. A target without such pages uses ordinary ones.
+    #[serde(skip)]
+    pub huge_page_size: Option<u64>,
+    /// No process mapped it when the migration began. If it is a deleted file, it is recreated on disk rather than in memory.
+    #[serde(skip)]
+    pub was_unmapped: bool,
 }
 
 /// The first pseudo-PID that denotes a shared object.

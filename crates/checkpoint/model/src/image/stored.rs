@@ -1,15 +1,21 @@
-//! Converts between today's [`TreeImage`] and the [versions](crate::image) up to 8.
+//! The encoded forms that differ from the image's types.
 //!
-//! Those versions keep five kinds of state in one encoded [`Extension`], which is listed among the sysctls under a name
-//! that no sysctl has. Everything else is encoded as it is today.
+//! The [versions](crate::image) up to 8 keep five kinds of state in one encoded [`Extension`], which is listed among the
+//! sysctls under a name that no sysctl has. [`upgrade`] and [`downgrade`] convert them.
+//!
+//! A [`Layout`] is also sent alone, without a version, so it has only one form. That lists three rare properties of
+//! processes and shared objects in separate tables.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
 use serde::de::Error as _;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::image::descriptors::{BaselineDifference, UnannouncedReadiness};
+use crate::image::layout::{Layout, ProcessLayout, SharedObject, Zombie};
+use crate::image::namespaces::Namespaces;
 use crate::image::sysv::SemaphoreAdjustment;
 use crate::image::{LiveProcess, PREVIOUS_VERSION, TreeImage, VERSION};
 
@@ -88,12 +94,66 @@ pub(crate) fn downgrade(image: &mut TreeImage) -> Result<(), codec::Error> {
     Ok(())
 }
 
+#[derive(Serialize, Deserialize)]
+struct StoredLayout<'a> {
+    processes: Cow<'a, [ProcessLayout]>,
+    objects: Cow<'a, [SharedObject]>,
+    #[serde(default)]
+    namespaces: Cow<'a, Namespaces>,
+    /// By PID.
+    #[serde(default)]
+    exit_signals: Vec<(u32, i32)>,
+    /// The IDs of objects.
+    #[serde(default)]
+    unmapped: BTreeSet<u32>,
+    #[serde(default)]
+    zombies: Cow<'a, [Zombie]>,
+    /// Page sizes by the ID of the object.
+    #[serde(default)]
+    huge_objects: Vec<(u32, u64)>,
+}
+
+impl Serialize for Layout {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Layout { processes, objects, namespaces, zombies } = self;
+        let stored = StoredLayout {
+            processes: processes.into(),
+            objects: objects.into(),
+            namespaces: Cow::Borrowed(namespaces),
+            exit_signals: processes.iter().filter_map(|next| Some((next.process, next.exit_signal?))).collect(),
+            unmapped: objects.iter().filter(|object| object.was_unmapped).map(|object| object.id).collect(),
+            zombies: zombies.into(),
+            huge_objects: objects.iter().filter_map(|object| Some((object.id, object.huge_page_size?))).collect(),
+        };
+        stored.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Layout {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let StoredLayout { processes, objects, namespaces, exit_signals, unmapped, zombies, huge_objects } =
+            StoredLayout::deserialize(deserializer)?;
+        let (mut processes, mut objects) = (processes.into_owned(), objects.into_owned());
+        let (exit_signals, page_sizes) = (BTreeMap::from_iter(exit_signals), BTreeMap::from_iter(huge_objects));
+        for process in &mut processes {
+            process.exit_signal = exit_signals.get(&process.process).copied();
+        }
+        for object in &mut objects {
+            object.huge_page_size = page_sizes.get(&object.id).copied();
+            object.was_unmapped = unmapped.contains(&object.id);
+        }
+        Ok(Layout { processes, objects, namespaces: namespaces.into_owned(), zombies: zombies.into_owned() })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_bytes::ByteBuf;
 
     use super::*;
+    use crate::image::layout::ObjectKind;
     use crate::image::{ProcessImage, ProcessState};
+    use crate::ranges::SpanSet;
 
     fn process(process: u32, state: ProcessState) -> ProcessImage {
         let name = ByteBuf::from("job");
@@ -187,6 +247,38 @@ mod tests {
         image.processes.pop();
         let error = TreeImage::from_bytes(&codec::to_vec(&image).unwrap()).unwrap_err();
         assert!(error.to_string().contains("process 4"), "{error}");
+    }
+
+    #[test]
+    fn a_layout_keeps_its_rare_properties_in_tables() {
+        #[derive(Debug, PartialEq, Deserialize)]
+        struct Tables {
+            exit_signals: Vec<(u32, i32)>,
+            unmapped: Vec<u32>,
+            huge_objects: Vec<(u32, u64)>,
+        }
+        let process = |process, exit_signal| ProcessLayout { process, exit_signal, ..ProcessLayout::default() };
+        let object = |id, huge_page_size, was_unmapped| SharedObject {
+            id,
+            kind: ObjectKind::Anonymous,
+            device: (0, 1),
+            inode: 7,
+            size: 0,
+            seals: 0,
+            discards: SpanSet::new(),
+            huge_page_size,
+            was_unmapped,
+        };
+        let layout = Layout {
+            processes: vec![process(2, None), process(3, Some(0))],
+            objects: vec![object(0, None, true), object(1, Some(2 << 20), false)],
+            ..Layout::default()
+        };
+        let bytes = rmp_serde::to_vec_named(&layout).unwrap();
+        let tables = Tables { exit_signals: vec![(3, 0)], unmapped: vec![0], huge_objects: vec![(1, 2 << 20)] };
+        assert_eq!(rmp_serde::from_slice::<Tables>(&bytes).unwrap(), tables);
+        assert_eq!(Layout::from_bytes(&bytes).unwrap(), layout);
+        assert_eq!(codec::from_slice::<Layout>(&codec::to_vec(&layout).unwrap()).unwrap(), layout);
     }
 
     #[test]

@@ -525,15 +525,14 @@ struct WithCloneAttributes<'a> {
 }
 
 impl MemorySink for WithCloneAttributes<'_> {
-    fn layout(&mut self, layout: Layout) -> io::Result<()> {
+    fn layout(&mut self, mut layout: Layout) -> io::Result<()> {
         let namespaces = (self.scan)()?;
-        let exit_signal = |process| match self.exit_signals.get(&process) {
-            Some(known) => Some((process, *known)),
-            None => Some((process, self.inside.proc.stat(Task::Process(process)).ok()?.exit_signal)),
-        };
-        let all = layout.processes.iter().filter_map(|next| exit_signal(next.process));
-        let exit_signals = all.filter(|(_, signal)| *signal >= 0 && *signal != libc::SIGCHLD).collect();
-        self.sink.layout(Layout { namespaces, exit_signals, zombies: self.zombies.clone(), ..layout })
+        for next in &mut layout.processes {
+            let read = || Some(self.inside.proc.stat(Task::Process(next.process)).ok()?.exit_signal);
+            let signal = self.exit_signals.get(&next.process).copied().or_else(read);
+            next.exit_signal = signal.filter(|signal| *signal >= 0 && *signal != libc::SIGCHLD);
+        }
+        self.sink.layout(Layout { namespaces, zombies: self.zombies.clone(), ..layout })
     }
 
     fn pages(&mut self, chunk: MemoryChunk<'_>) -> io::Result<()> {

@@ -43,7 +43,8 @@ impl Target {
             }
         }
         let of_zombies = layout.zombies.iter().map(|zombie| (zombie.process, zombie.exit_signal));
-        let exit_signals: HashMap<u32, i32> = of_zombies.chain(layout.exit_signals.iter().copied()).collect();
+        let of_living = layout.processes.iter().filter_map(|next| Some((next.process, next.exit_signal?)));
+        let exit_signals: HashMap<u32, i32> = of_zombies.chain(of_living).collect();
         let parents: HashMap<u32, u32> = wanted.iter().map(|entry| (entry.process, entry.parent)).collect();
         for entry in wanted.iter_mut().filter(|entry| entry.parent == INIT) {
             *entry = entry.below_container(self.container_main(&layout.namespaces, entry.process));
