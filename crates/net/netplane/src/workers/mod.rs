@@ -118,7 +118,6 @@ impl Workers {
             setting: self.job_setting.or(self.node_setting).unwrap_or_default(),
             running: 1 + self.pool.as_ref().map_or(0, |pool| pool.running().count()),
             delegated: self.delegated(),
-            ..Default::default()
         }
     }
 
