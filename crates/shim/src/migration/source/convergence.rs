@@ -321,7 +321,7 @@ mod tests {
 
     /// The steps after rounds that have each sent these megabytes of socket data, at 100 MB/s.
     fn socket_steps(megabytes: &[u64], limit_ms: Option<u64>, is_precopied: bool) -> Vec<Step> {
-        let mut limits = MigrationLimits { max_downtime: limit_ms.map(Duration::from_millis), ..Default::default() };
+        let limits = MigrationLimits { max_downtime: limit_ms.map(Duration::from_millis), ..Default::default() };
         let mut convergence = Convergence::new(limits);
         let step = |size: &u64| {
             let (bytes, time) = (size * 1_000_000, Duration::from_millis(size * 10));
