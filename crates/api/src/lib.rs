@@ -61,8 +61,7 @@ pub use cluster::balancing::{
 };
 pub use cluster::doctor::{DoctorReport, Finding, Prevented};
 pub use cluster::drain::{
-    DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainProgress, DrainReport, DrainRequest, DrainState, IdleItem,
-    IdleRequest,
+    DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState, IdleItem, IdleRequest,
 };
 pub use cluster::events::{Event, EventBatch, EventCursor, EventQuery};
 pub use cluster::membership::{Expelled, NewToken, Secured, TokenView};
@@ -77,19 +76,19 @@ pub use jobs::lifecycle::{
 pub use jobs::mounts::{Alias, Bind, MountRequest, TmpfsOptions};
 pub use jobs::standby::{Failover, Standby, StandbyChoice, StandbyStatus, StandbyUpdate};
 pub use jobs::status::{
-    DaemonStatus, JobEntry, JobInspection, JobListing, JobState, JobView, LifecycleReport, NodeList, NodeRoute,
-    NodeView, ServiceStatus, SocketListing, StorageHealth, StoreHealth,
+    DaemonStatus, JobInspection, JobListing, JobState, JobView, LifecycleReport, NodeList, NodeRoute, NodeView,
+    SocketListing, StorageHealth, StoreHealth,
 };
 pub use jobs::storage::{
     CopyStatus, CopyView, FileIdentity, JobStorage, Mount, NodeSource, RequestedSource, Source, StorageFile,
     StorageRequest, StorageSnapshot, VolumeConversion, VolumeList, VolumeRequest, VolumeView,
 };
 pub use migration::downtime_cause::DowntimeCause;
-pub use migration::figures::{LinkQuality, MigrationSummary, PostCopySummary, Prediction, Rates};
+pub use migration::figures::{LinkQuality, Prediction, Rates};
 pub use migration::history::{HistoryQuery, Initiator, MigrationHistory, MigrationRecord, RecordedOutcome};
 pub use migration::limits::{MigrationLimits, RequestedLimits};
 pub use migration::locks::{LockExposure, LockMode, LockedFile};
-pub use migration::move_summary::{MovePhase, MoveSummary};
+pub use migration::summary::{MigrationSummary, MovePhase, PostCopySummary};
 pub use migration::{
     Channel, Checker, DepartureRequest, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions,
     MigrationOutcome, Obstacle, Survey, Usage, are_transient,
@@ -118,7 +117,7 @@ pub use requests::encoding::AnyShimRequest;
 pub use requests::request::{DaemonRequest, Request};
 pub use requests::responses::{JobOwner, JobResponse, ResolvedMove, StoreMigrationReport, TransferReply};
 pub use requests::shim::{
-    EnvironmentFile, LogRequest, OpenFile, ShimEvent, ShimReport, ShimRequest, ShimState, ShimStatus, shim_listener,
+    EnvironmentFile, LogRequest, OpenFile, ShimEvent, ShimRequest, ShimState, ShimStatus, shim_listener,
 };
 pub use wire::connection::{Connection, Receiver, Sender};
 pub use wire::reply::{ApiError, ErrorKind, Reply};

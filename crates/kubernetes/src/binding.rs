@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::{ApiError, Client, ClientError, ErrorKind, JobEntry, LifecycleReport, LifecycleRequest, Relabeling, request};
+use api::{ApiError, Client, ClientError, ErrorKind, JobView, LifecycleReport, LifecycleRequest, Relabeling, request};
 
 /// The annotation with the name of the job that a pod continues. Without it, the name is [`job_name`].
 pub const JOB_ANNOTATION: &str = "migd.internal/job";
@@ -98,21 +98,21 @@ impl Binding {
 }
 
 /// The namespace of a job's pods.
-pub(crate) fn namespace_of(job: &JobEntry) -> Option<&str> {
-    Some(job.service.labels.get(POD_LABEL)?.split_once('/')?.0)
+pub(crate) fn namespace_of(job: &JobView) -> Option<&str> {
+    Some(job.labels.get(POD_LABEL)?.split_once('/')?.0)
 }
 
 /// The job with this name; `None` if there is none.
 ///
 /// # Errors
 /// If its node or the store doesn't respond.
-pub async fn describe(daemon: &Client, job: &str) -> Result<Option<JobEntry>, ClientError> {
+pub async fn describe(daemon: &Client, job: &str) -> Result<Option<JobView>, ClientError> {
     match daemon.call(&request::Lifecycle::new(job.to_owned(), LifecycleRequest::Report)).await {
         Err(ClientError::Api(ApiError { kind: ErrorKind::NotFound, .. })) => Ok(None),
         report => {
             let LifecycleReport { mut job, definition, .. } = report?;
             // Of a job whose node is lost, only the definition has the labels.
-            job.service.labels.extend(definition.into_iter().flat_map(|definition| definition.labels));
+            job.labels.extend(definition.into_iter().flat_map(|definition| definition.labels));
             Ok(Some(job))
         }
     }

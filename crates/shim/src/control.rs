@@ -176,7 +176,7 @@ impl Server {
         let (mut keys, mut nodes) = (keys.into_iter(), nodes.into_iter());
         let mut link = || self.link(&mut connection, keys.next().flatten(), nodes.next().flatten());
         match request {
-            ShimRequest::Status => connection.send(&Reply::Ok(self.report())).await,
+            ShimRequest::Status => connection.send(&Reply::Ok(self.status())).await,
             ShimRequest::WatchStatus => self.watch_status(connection).await,
             ShimRequest::File => connection.send(&Reply::Ok(&self.shared.file)).await,
             ShimRequest::Capture { number, snap_length } => {
@@ -423,6 +423,9 @@ impl Server {
             output_bytes,
             home: self.shared.home(),
             release: Some(env!("CARGO_PKG_VERSION").into()),
+            pages_at: self.shared.pages_at(),
+            health: self.shared.health.report(),
+            has_notified: *self.shared.upgrades.has_notified.borrow(),
         }
     }
 
@@ -527,18 +530,11 @@ impl Server {
         }
     }
 
-    fn report(&self) -> api::ShimReport {
-        let mut report = api::ShimReport::new(self.status(), self.shared.pages_at());
-        report.has_notified = *self.shared.upgrades.has_notified.borrow();
-        report.health = self.shared.health.report();
-        report
-    }
-
     /// Sends the job's report whenever it may have changed, until the next event.
     async fn watch_status(self, mut connection: Connection) -> io::Result<()> {
         let mut events = self.shared.event.subscribe();
         let (mut status, mut health) = (self.shared.status_changes.subscribe(), self.shared.health.changes());
-        connection.send(&self.report()).await?;
+        connection.send(&self.status()).await?;
         while matches!(*events.borrow(), Some(api::ShimEvent::Running { .. })) {
             tokio::select! {
                 _ = events.changed() => break,
@@ -550,7 +546,7 @@ impl Server {
             // A daemon that doesn't read must not keep the shim from exiting.
             tokio::select! {
                 _ = events.changed() => break,
-                sent = connection.send(&self.report()) => sent?,
+                sent = connection.send(&self.status()) => sent?,
             }
         }
         Ok(())

@@ -11,7 +11,7 @@ use std::process::Child;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use api::{Event, JobEntry, JobState, request, unix_ms};
+use api::{Event, JobState, JobView, request, unix_ms};
 use lab::{Spec, call, unique_name};
 use serde_json::Value;
 use tests::cli::{output_on, succeeds};
@@ -40,7 +40,7 @@ fn said(fixture: &Fixture, node: &str, line: &str) -> String {
 }
 
 /// Waits until node `via` lists the job as running, and the condition holds.
-fn await_job(fixture: &Fixture, via: &str, holds: impl Fn(&JobEntry) -> bool) -> JobEntry {
+fn await_job(fixture: &Fixture, via: &str, holds: impl Fn(&JobView) -> bool) -> JobView {
     eventually(|| {
         let listing = call(&fixture.lab.control(via), &request::Jobs::new(false)).map_err(|error| error.to_string())?;
         let found = listing.jobs.iter().find(|job| job.name == JOB && job.state == JobState::Running && holds(job));
@@ -48,8 +48,8 @@ fn await_job(fixture: &Fixture, via: &str, holds: impl Fn(&JobEntry) -> bool) ->
     })
 }
 
-fn await_witness(fixture: &Fixture, node: &str) -> JobEntry {
-    await_job(fixture, "A", |job| job.node == node && job.service.witness.is_some())
+fn await_witness(fixture: &Fixture, node: &str) -> JobView {
+    await_job(fixture, "A", |job| job.node == node && job.witness.is_some())
 }
 
 /// Waits for `count` events with this action of the job with this ID.
@@ -76,7 +76,7 @@ fn redis(fixture: &Fixture, address: Ipv4Addr, command: &str) -> u64 {
 }
 
 /// Starts a redis that has the key `early` in a stale copy on node C, and runs on node B.
-fn start_redis(fixture: &Fixture, options: &str, directory: &str) -> JobEntry {
+fn start_redis(fixture: &Fixture, options: &str, directory: &str) -> JobView {
     let options = format!("{options} --failover auto -p {REDIS_PORT}");
     output_on(fixture, "C", &format!("run -d --name {JOB} -w / {options} -- {REDIS} --dir {directory}"));
     redis(fixture, await_job(fixture, "A", |_| true).address, "INCR early");
@@ -180,7 +180,7 @@ fn a_container_fails_over_with_its_writable_layer() {
     };
     await_layer(&fixture, 1);
     let written_ms = Some(unix_ms());
-    await_job(&fixture, "A", |job| job.service.standby.as_ref().is_some_and(|it| it.since_ms > written_ms));
+    await_job(&fixture, "A", |job| job.standby.as_ref().is_some_and(|it| it.since_ms > written_ms));
     let old = await_witness(&fixture, "B");
     fixture.lab.cut_power("B").unwrap();
     await_job(&fixture, "A", |job| job.id != old.id);
@@ -356,7 +356,7 @@ fn a_job_survives_the_loss_of_the_store_or_its_witness_and_a_restart_of_its_daem
     // A daemon's restart must fit into the lease that users have.
     let mut fixture = Fixture::with_nodes(3);
     let (writer, beside_store) = (on_b(&mut fixture), Writer::start(&fixture, "A", "other", "--failover auto"));
-    assert_eq!(await_witness(&fixture, "B").service.witness.as_deref(), Some("C"));
+    assert_eq!(await_witness(&fixture, "B").witness.as_deref(), Some("C"));
     assert!(said(&fixture, "A", "doctor").contains("no witness"));
     fixture.lab.kill_daemon("A").unwrap();
     fixture.lab.kill_daemon("B").unwrap();
@@ -372,7 +372,7 @@ fn a_job_survives_the_loss_of_the_store_or_its_witness_and_a_restart_of_its_daem
     await_witness(&fixture, "B");
 
     output_on(&fixture, "A", &format!("update --failover manual {JOB}"));
-    await_job(&fixture, "A", |job| job.service.witness.is_none());
+    await_job(&fixture, "A", |job| job.witness.is_none());
     fixture.lab.kill_daemon("B").unwrap();
     sleep(EXPIRY);
     writer.assert_instances(1);
@@ -411,8 +411,7 @@ fn await_refresh(fixture: &Fixture, name: &str) {
     let written_ms = Some(unix_ms());
     wait_until("the job has a standby copy", || {
         let jobs = call(&fixture.lab.control("B"), &request::Jobs::new(false)).unwrap().jobs;
-        jobs.iter()
-            .any(|job| job.name == name && job.service.standby.as_ref().is_some_and(|it| it.since_ms > written_ms))
+        jobs.iter().any(|job| job.name == name && job.standby.as_ref().is_some_and(|it| it.since_ms > written_ms))
     });
 }
 
@@ -499,7 +498,7 @@ fn another_node_stops_removes_and_starts_the_jobs_of_a_node_that_is_cut_off() {
     eventually(|| {
         let jobs = call(&fixture.lab.control("A"), &request::Jobs::new(true)).unwrap().jobs;
         let running = Vec::from_iter(jobs.iter().filter(|job| job.state != JobState::Exited).map(|job| &*job.name));
-        let is_back = jobs.iter().any(|job| job.id == old.id && job.service.stopped);
+        let is_back = jobs.iter().any(|job| job.id == old.id && job.stopped);
         (is_back && running == ["idle"]).then_some(()).ok_or(format!("{jobs:?}"))
     });
     output_on(&fixture, "A", &format!("start {JOB}"));
@@ -545,7 +544,7 @@ fn a_job_that_its_node_cant_restart_is_handed_over_with_all_its_data() {
     let options = "--restart always --standby C --standby-interval 2m --allow-stale 5m --failover auto";
     let line = format!("run -d --name {JOB} -w / -v data:/mnt -v /srv/more {options} -- /srv/sh -c");
     let _ = fixture.migd_output("B", &Vec::from_iter(line.split_whitespace().chain([IDLER])));
-    let old = await_job(&fixture, "A", |job| job.service.standby.as_ref().is_some_and(|it| it.since_ms.is_some()));
+    let old = await_job(&fixture, "A", |job| job.standby.as_ref().is_some_and(|it| it.since_ms.is_some()));
     output_on(&fixture, "A", &format!("exec {JOB} touch /mnt/late /srv/more/late"));
     fixture.sh("B", "rm /srv/sh");
     output_on(&fixture, "A", &format!("kill -s HUP {JOB}"));
@@ -670,7 +669,7 @@ fn an_unreadable_definition_is_restored_from_the_store() {
     let jobs = fixture.lab.control("B").with_file_name("jobs");
     fixture.sh("B", &format!("cd {}/{}; test -s definition.json; : >definition.json", jobs.display(), old.id));
     fixture.rejoin("B");
-    await_job(&fixture, "A", |job| job.id == old.id && !job.service.failover.is_manual());
+    await_job(&fixture, "A", |job| job.id == old.id && !job.failover.is_manual());
 }
 
 /// Inserts numbers through `psql` until that is killed. Returns when each was acknowledged.
@@ -722,7 +721,7 @@ fn postgresql_survives_power_cuts_under_pgbench() {
         let mut psql = postgresql::client(&fixture, address, &["psql", "-XqAt", "-v", "ON_ERROR_STOP=1"]);
         let marks = insert_marks(&mut psql, round);
         eventually(|| has_standby(&fixture, began_ms).then_some(()).ok_or_else(|| fixture.state_logs()));
-        let old = await_job(&fixture, "A", |job| job.service.witness.is_some());
+        let old = await_job(&fixture, "A", |job| job.witness.is_some());
         sleep(Duration::from_millis(fastrand::u64(..10_000)));
 
         let cut = Instant::now();

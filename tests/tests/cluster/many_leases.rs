@@ -1,12 +1,12 @@
 //! A node with many jobs that have `--failover auto`, far from the others.
 
-use api::{JobEntry, JobState, request};
+use api::{JobState, JobView, request};
 use lab::{Shaping, call};
 use tests::cli::output_on;
 use tests::wait::eventually;
 use tests::{Fixture, Setup};
 
-fn await_jobs(fixture: &Fixture, count: usize, holds: impl Fn(&JobEntry) -> bool) -> Vec<String> {
+fn await_jobs(fixture: &Fixture, count: usize, holds: impl Fn(&JobView) -> bool) -> Vec<String> {
     eventually(|| {
         let listing = call(&fixture.lab.control("A"), &request::Jobs::new(true)).map_err(|error| error.to_string())?;
         let found = listing.jobs.iter().filter(|job| job.state == JobState::Running && holds(job));
@@ -37,7 +37,7 @@ fn they_come_through_a_restart_of_their_daemon_and_a_drain() {
             });
         }
     });
-    let is_protected = |job: &JobEntry| job.node == "B" && job.service.witness.is_some();
+    let is_protected = |job: &JobView| job.node == "B" && job.witness.is_some();
     let ids = await_jobs(&fixture, count, is_protected);
 
     fixture.lab.kill_daemon("B").expect("it runs");

@@ -1,6 +1,6 @@
 //! Neither a node that returns nor a restored store overrides a later run.
 
-use api::{CopyStatus, JobEntry, JobState, VolumeView, request, unix_ms};
+use api::{CopyStatus, JobState, JobView, VolumeView, request, unix_ms};
 use lab::{Shaping, call};
 use tests::cli::{assert_says, expect, migd_on};
 use tests::fixture::text;
@@ -18,7 +18,7 @@ fn await_words(fixture: &Fixture, node: &str, line: &str, words: &str) {
     });
 }
 
-fn await_running(fixture: &Fixture, via: &str, holds: impl Fn(&JobEntry) -> bool) -> JobEntry {
+fn await_running(fixture: &Fixture, via: &str, holds: impl Fn(&JobView) -> bool) -> JobView {
     eventually(|| {
         let listing = call(&fixture.lab.control(via), &request::Jobs::new(false)).map_err(|error| error.to_string())?;
         let found = listing.jobs.iter().find(|job| job.state == JobState::Running && holds(job));
@@ -41,7 +41,7 @@ fn restore_store(fixture: &Fixture, backup: &str) {
 }
 
 /// Starts the job `db` on node B, and cuts that node's power once the job is protected.
-fn lose_protected_job(fixture: &mut Fixture, options: &str) -> JobEntry {
+fn lose_protected_job(fixture: &mut Fixture, options: &str) -> JobView {
     migd_on(fixture, "B", &format!("run -d --name db -w / {options} sleep infinity"), 0);
     for directory in ["/mnt", "/srv/files"].into_iter().filter(|directory| options.contains(directory)) {
         migd_on(fixture, "B", &format!("exec db cp /etc/passwd {directory}/first"), 0);
@@ -49,8 +49,8 @@ fn lose_protected_job(fixture: &mut Fixture, options: &str) -> JobEntry {
         migd_on(fixture, "B", &format!("exec db sync {directory}/first"), 0);
     }
     let written_ms = Some(unix_ms());
-    let is_copied = |job: &JobEntry| job.service.standby.as_ref().is_some_and(|it| it.since_ms > written_ms);
-    let old = await_running(fixture, "A", |job| job.service.witness.is_some() && is_copied(job));
+    let is_copied = |job: &JobView| job.standby.as_ref().is_some_and(|it| it.since_ms > written_ms);
+    let old = await_running(fixture, "A", |job| job.witness.is_some() && is_copied(job));
     fixture.lab.cut_power("B").unwrap();
     old
 }
@@ -117,7 +117,7 @@ fn commands_that_a_node_has_missed_outlast_a_restored_store() {
             &format!("run -d --name {name} -w / --failover auto --require role=db sleep infinity"),
             0,
         );
-        await_running(&fixture, "A", |job| job.name == name && job.service.witness.is_some());
+        await_running(&fixture, "A", |job| job.name == name && job.witness.is_some());
     };
     let backup = fixture.path("backup");
     ["stopped", "removed", "untouched"].into_iter().for_each(run);
@@ -152,7 +152,7 @@ fn a_stop_outlasts_a_restored_store_that_lists_the_job_on_its_former_node() {
     migd_on(&fixture, "A", "move db B", 0);
     migd_on(&fixture, "A", "node label B role=db", 0);
     migd_on(&fixture, "A", "update --failover auto --require role=db db", 0);
-    await_running(&fixture, "A", |job| job.node == "B" && job.service.witness.is_some());
+    await_running(&fixture, "A", |job| job.node == "B" && job.witness.is_some());
     fixture.lab.cut_power("B").unwrap();
     migd_on(&fixture, "C", "stop db", 0);
 
@@ -169,7 +169,7 @@ fn a_stop_outlasts_a_restored_store_that_lists_the_job_on_its_former_node() {
     fixture.lab.restart_daemon("D").unwrap();
     eventually(|| {
         let listing = call(&fixture.lab.control("B"), &request::Jobs::new(true)).map_err(|error| error.to_string())?;
-        let is_stopped = matches!(&listing.jobs[..], [job] if job.node == "B" && job.service.stopped);
+        let is_stopped = matches!(&listing.jobs[..], [job] if job.node == "B" && job.stopped);
         is_stopped.then_some(()).ok_or_else(|| format!("{listing:?}\n{}", fixture.state_logs()))
     });
     assert_eq!(fixture.shims("B").len(), 0);

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use api::{JobEntry, JobState};
+use api::{JobState, JobView};
 use tests::Fixture;
 use tests::cli::{assert_says, expect, migd_on, output_on, words};
 use tests::fixture::text;
@@ -10,12 +10,12 @@ use tests::processes::kill;
 use tests::python::Python;
 use tests::wait::{eventually, wait_until};
 
-fn jobs(fixture: &Fixture, node: &str) -> Vec<JobEntry> {
+fn jobs(fixture: &Fixture, node: &str) -> Vec<JobView> {
     serde_json::from_str(&output_on(fixture, node, "ps -a --json")).expect("JSON")
 }
 
 /// Waits until a node has only this job, and it runs with another PID than `former`.
-fn next_run(fixture: &Fixture, node: &str, former: Option<i32>) -> JobEntry {
+fn next_run(fixture: &Fixture, node: &str, former: Option<i32>) -> JobView {
     eventually(|| match &jobs(fixture, node)[..] {
         [job] if job.pid.is_some() && job.pid != former => Ok(job.clone()),
         jobs => Err(format!("{jobs:?}")),
@@ -39,7 +39,7 @@ fn a_stopped_job_has_one_node_and_a_removed_one_stays_removed() {
         assert_says(&migd_on(&fixture, "A", line, 1), &["is on node B"]);
     }
     let listed: Vec<_> =
-        jobs(&fixture, "A").iter().map(|job| (job.id.clone(), job.node.clone(), job.service.stopped)).collect();
+        jobs(&fixture, "A").iter().map(|job| (job.id.clone(), job.node.clone(), job.stopped)).collect();
     assert_eq!(listed, [(first.id.clone(), "B".to_owned(), true)]);
 
     fixture.rejoin("B");
@@ -61,7 +61,7 @@ fn without_the_store_a_job_restarts_and_commands_fail() {
     let first = next_run(&fixture, "B", None);
     fixture.lab.kill_daemon("A").expect("it runs");
     kill(first.pid.expect("it runs").cast_unsigned());
-    assert_eq!(next_run(&fixture, "B", first.pid).service.restarts, 1);
+    assert_eq!(next_run(&fixture, "B", first.pid).restarts, 1);
     for line in ["rm -f unknown", "update --restart=no web"] {
         assert_says(&migd_on(&fixture, "B", line, 1), &["cluster store"]);
     }
@@ -129,9 +129,7 @@ fn a_stop_continues_after_a_crash_of_the_daemon() {
     fixture.lab.kill_daemon("A").expect("it runs");
     stop.wait().expect("it is a child");
     fixture.rejoin("A");
-    wait_until("the kill", || {
-        jobs(&fixture, "A").iter().any(|job| job.state == JobState::Exited && job.service.stopped)
-    });
+    wait_until("the kill", || jobs(&fixture, "A").iter().any(|job| job.state == JobState::Exited && job.stopped));
 }
 
 #[test]

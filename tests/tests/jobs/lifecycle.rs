@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use api::{Exit, JobEntry, JobState};
+use api::{Exit, JobState, JobView};
 use lab::Spec;
 use tests::cli::{assert_says, expect, migd, words};
 use tests::fixture::{binary, text};
@@ -16,13 +16,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Prints a line at each start, and exits with status 0 on SIGTERM. Its child outlives it.
 const SERVICE: &str = "trap 'exit 0' TERM; echo started $GREETING; while :; do sleep 1000 & wait; done";
 
-fn jobs(fixture: &Fixture) -> Vec<JobEntry> {
+fn jobs(fixture: &Fixture) -> Vec<JobView> {
     serde_json::from_str(&fixture.migd_output("A", &["ps", "-a", "--json"])).expect("it is JSON")
 }
 
 /// Waits until the latest job of this name satisfies a condition.
 #[track_caller]
-fn wait_for(fixture: &Fixture, name: &str, holds: impl Fn(&JobEntry) -> bool) -> JobEntry {
+fn wait_for(fixture: &Fixture, name: &str, holds: impl Fn(&JobView) -> bool) -> JobView {
     let poll = Poll::start();
     loop {
         let found = jobs(fixture).into_iter().rfind(|job| job.name == name);
@@ -33,13 +33,13 @@ fn wait_for(fixture: &Fixture, name: &str, holds: impl Fn(&JobEntry) -> bool) ->
     }
 }
 
-fn job(fixture: &Fixture, name: &str) -> JobEntry {
+fn job(fixture: &Fixture, name: &str) -> JobView {
     wait_for(fixture, name, |_| true)
 }
 
 /// Waits until a later run of a job has started.
 #[track_caller]
-fn next_run(fixture: &Fixture, before: &JobEntry) -> JobEntry {
+fn next_run(fixture: &Fixture, before: &JobView) -> JobView {
     let after = wait_for(fixture, &before.name, |job| job.pid.is_some() && job.created_ms > before.created_ms);
     assert_eq!((&after.id, after.address, after.address6), (&before.id, before.address, before.address6));
     after
@@ -58,7 +58,7 @@ fn a_name_selects_a_stopped_job_although_it_is_a_prefix_of_a_running_jobs_id() {
     assert_eq!(job(&fixture, name).state, JobState::Running);
     migd(&fixture, &format!("stop {name}"), 0);
     migd(&fixture, &format!("rm -f {name}"), 0);
-    let left = Vec::from_iter(jobs(&fixture).into_iter().map(|job| (job.base.id, job.base.state)));
+    let left = Vec::from_iter(jobs(&fixture).into_iter().map(|job| (job.id, job.state)));
     assert_eq!(left, [(bystander.id.clone(), JobState::Running)]);
 
     // Without a job of that name, the prefix counts.
@@ -154,7 +154,7 @@ fn stop_kill_and_rm_behave_as_in_docker() {
     fixture.sh("A", "mv /srv/program /srv/away");
     assert_says(&migd(&fixture, "start gone", 1), &["can't start job gone", "/srv/program"]);
     let after = job(&fixture, "gone");
-    assert_eq!((after.service.stopped, after.exit), (true, before.exit));
+    assert_eq!((after.stopped, after.exit), (true, before.exit));
     fixture.sh("A", "mv /srv/away /srv/program");
     migd(&fixture, "start gone", 0);
     next_run(&fixture, &before);
@@ -172,9 +172,9 @@ fn a_policy_holds_across_crashes_migrations_and_reboots() {
     );
     migd(&fixture, "update --restart=on-failure web", 0);
     let mut web = job(&fixture, "web");
-    let restarted = |fixture: &Fixture, before: &JobEntry, restarts: u32| {
+    let restarted = |fixture: &Fixture, before: &JobView, restarts: u32| {
         let after = next_run(fixture, before);
-        assert_eq!(after.service.restarts, restarts);
+        assert_eq!(after.restarts, restarts);
         after
     };
     fixture.wait_for_log("A", "web", "started hello\n");
@@ -185,7 +185,7 @@ fn a_policy_holds_across_crashes_migrations_and_reboots() {
     migd(&fixture, "move web B", 0);
     fixture.shims("B").into_iter().for_each(kill);
     web = restarted(&fixture, &web, 2);
-    assert_eq!((&*web.node, web.service.last_exit), ("B", Some(Exit::Lost)));
+    assert_eq!((&*web.node, web.last_exit), ("B", Some(Exit::Lost)));
 
     for (name, policy) in [("plain", "no"), ("always", "always"), ("unless", "unless-stopped")] {
         migd(&fixture, &format!("run -d --node B --name {name} --restart={policy} sleep 1000"), 0);
@@ -201,7 +201,7 @@ fn a_policy_holds_across_crashes_migrations_and_reboots() {
     web = restarted(&fixture, &web, 3);
     next_run(&fixture, &always);
     wait_for(&fixture, "plain", |job| job.exit == Some(Exit::Lost));
-    assert!(job(&fixture, "unless").service.stopped);
+    assert!(job(&fixture, "unless").stopped);
     assert_says(&migd(&fixture, "ps", 0), &["job plain was lost"]);
     assert_says(&migd(&fixture, "doctor B", 3), &["job plain was lost"]);
     migd(&fixture, "start plain", 0);
@@ -213,7 +213,7 @@ fn a_policy_holds_across_crashes_migrations_and_reboots() {
     fixture.sh("B", &format!("{} cluster stop-jobs", binary().display()));
     fixture.rejoin("B");
     let web = next_run(&fixture, &web);
-    assert_eq!((web.service.restarts, web.service.last_exit), (3, Some(Exit::Code(0))));
+    assert_eq!((web.restarts, web.last_exit), (3, Some(Exit::Code(0))));
     migd(&fixture, "move web A", 0);
     migd(&fixture, "stop web", 0);
     migd(&fixture, "addr check", 0);
@@ -226,11 +226,11 @@ fn a_failing_job_backs_off_and_keeps_its_name() {
     migd(&fixture, "run -d --name done --restart=on-failure true", 0);
     migd(&fixture, "run -d --name loop --restart=always false", 0);
     let twice = wait_for(&fixture, "twice", |job| job.exit.is_some());
-    assert_eq!((twice.exit, twice.service.restarts), (Some(Exit::Code(3)), 2));
+    assert_eq!((twice.exit, twice.restarts), (Some(Exit::Code(3)), 2));
     assert_eq!(fixture.logs("A", "twice"), "try\ntry\ntry\n");
-    assert_eq!(wait_for(&fixture, "done", |job| job.exit.is_some()).service.restarts, 0);
+    assert_eq!(wait_for(&fixture, "done", |job| job.exit.is_some()).restarts, 0);
 
-    wait_for(&fixture, "loop", |job| job.service.restarts >= 3);
+    wait_for(&fixture, "loop", |job| job.restarts >= 3);
     assert_says(&migd(&fixture, "doctor", 3), &["job loop on node A exits again and again"]);
     assert_says(&migd(&fixture, "run --name loop true", 125), &["belongs to job"]);
     assert_says(&migd(&fixture, "rm loop", 1), &["migd rm -f loop"]);
@@ -262,10 +262,7 @@ fn a_forgotten_node_that_returns_does_not_restart_its_jobs() {
     fixture.shims("B").into_iter().for_each(kill);
     migd(&fixture, "addr release --holder B --gone", 0);
     let after = wait_for(&fixture, "web", |job| job.pid.is_some());
-    assert_eq!(
-        (&*after.node, after.address, after.service.restart_policy),
-        ("A", before.address, before.service.restart_policy)
-    );
+    assert_eq!((&*after.node, after.address, after.restart_policy), ("A", before.address, before.restart_policy));
 
     fixture.lab.restart_daemon("B").expect("it starts");
     let deadline = Instant::now() + TIMEOUT;

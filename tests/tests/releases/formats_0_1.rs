@@ -117,7 +117,7 @@ impl Daemon {
     fn jobs(&self) -> Option<BTreeMap<String, JobView>> {
         let request = request::Jobs::new(true);
         let list: JobListing = lab::call(&self.state.path().join("control.sock"), &request).ok()?;
-        Some(list.jobs.into_iter().map(|job| (job.name.clone(), job.base)).collect())
+        Some(list.jobs.into_iter().map(|job| (job.name.clone(), job)).collect())
     }
 
     fn migd(&self, arguments: &[&str]) -> (String, String) {

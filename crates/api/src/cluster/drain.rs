@@ -102,16 +102,6 @@ pub struct DrainObstacle {
 #[serde(rename_all = "snake_case")]
 pub enum DrainEvent {
     /// The current state of a job, which may not have been listed before.
-    Job(DrainJob),
-    /// The drain has finished. Last event of the stream.
-    Done(DrainOutcome),
-}
-
-/// A [`DrainEvent`] with additional fields. Each decodes as the other, so the releases remain compatible.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum DrainProgress {
-    /// See [`DrainEvent::Job`].
     Job {
         /// The job's state.
         #[serde(flatten)]
@@ -120,7 +110,7 @@ pub enum DrainProgress {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         notes: Vec<String>,
     },
-    /// See [`DrainEvent::Done`].
+    /// The drain has finished. Last event of the stream.
     Done(DrainOutcome),
 }
 
@@ -177,17 +167,4 @@ pub struct IdleItem {
     pub to: Option<String>,
     /// Why it stays.
     pub reason: Option<String>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn events_with_and_without_notes_decode_as_each_other() {
-        let released = r#"{"job":{"id":"1","name":"web","from":"a","state":"moved","downtime_us":5,"obstacles":[]}}"#;
-        let Ok(DrainProgress::Job { job, .. }) = serde_json::from_str(released) else { panic!("it doesn't decode") };
-        let noted = serde_json::to_vec(&DrainProgress::Job { job: job.clone(), notes: vec!["note".into()] }).unwrap();
-        assert_eq!(serde_json::from_slice::<DrainEvent>(&noted).unwrap(), DrainEvent::Job(job));
-    }
 }

@@ -65,7 +65,7 @@ pub enum StoreHealth {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobState {
-    /// Being launched, or waiting to be restarted ([`ServiceStatus::restart_at_ms`]).
+    /// Being launched, or waiting to be restarted ([`JobView::restart_at_ms`]).
     Starting,
     /// Running.
     Running,
@@ -120,6 +120,54 @@ pub struct JobView {
     /// Whether the job is unreachable because its addresses were reassigned.
     #[serde(default)]
     pub cut_off: bool,
+    /// When the job is restarted.
+    #[serde(default)]
+    pub restart_policy: RestartPolicy,
+    /// How often that policy has restarted the job since an operator started it.
+    #[serde(default)]
+    pub restarts: u32,
+    /// How the job's previous run ended.
+    #[serde(default)]
+    pub last_exit: Option<Exit>,
+    /// While the job waits to be restarted: the time of the next attempt, in milliseconds since the Unix epoch.
+    #[serde(default)]
+    pub restart_at_ms: Option<u64>,
+    /// Why the last attempt to start the job again failed.
+    #[serde(default)]
+    pub start_error: Option<String>,
+    /// Whether `migd stop` has stopped the job, or is stopping it.
+    #[serde(default)]
+    pub stopped: bool,
+    /// Whether the job was replaced or removed while its node counted as lost. Only its log is left.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaced: bool,
+    /// The job's health, if it runs and has a check.
+    #[serde(default)]
+    pub health: Option<HealthReport>,
+    /// Where the job may run.
+    #[serde(default, skip_serializing_if = "Constraints::is_empty")]
+    pub constraints: Constraints,
+    /// The problems of the job's volumes and of its node's disk.
+    #[serde(default, skip_serializing_if = "StorageHealth::is_good")]
+    pub storage_health: StorageHealth,
+    /// The job's TCP engine; `None` if its node doesn't respond, or the job is checkpointed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tcp: Option<crate::TcpEngine>,
+    /// The state of the job's standby copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<crate::StandbyStatus>,
+    /// What restarts the job when its node is down.
+    #[serde(default, skip_serializing_if = "crate::Failover::is_manual")]
+    pub failover: crate::Failover,
+    /// The node that would declare the job lost. Without one, the job doesn't fail over automatically.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub witness: Option<String>,
+    /// The job's labels; empty also if its node doesn't respond.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub labels: std::collections::BTreeMap<String, String>,
+    /// Its containers, if it has several.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub containers: Vec<crate::jobs::added_containers::ContainerStatus>,
 }
 
 impl JobView {
@@ -128,53 +176,6 @@ impl JobView {
     pub fn is_in_post_copy(&self) -> bool {
         self.moving_to.as_ref() == Some(&self.node)
     }
-}
-
-/// The status of a job beyond its [`JobView`]. A node of an earlier release reports the defaults.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ServiceStatus {
-    /// When the job is restarted.
-    pub restart_policy: RestartPolicy,
-    /// How often that policy has restarted the job since an operator started it.
-    pub restarts: u32,
-    /// How the job's previous run ended.
-    pub last_exit: Option<Exit>,
-    /// While the job waits to be restarted: the time of the next attempt, in milliseconds since the Unix epoch.
-    pub restart_at_ms: Option<u64>,
-    /// Why the last attempt to start the job again failed.
-    pub start_error: Option<String>,
-    /// Whether `migd stop` has stopped the job, or is stopping it.
-    pub stopped: bool,
-    /// Whether the job was replaced or removed while its node counted as lost. Only its log is left.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub replaced: bool,
-    /// The job's health, if it runs and has a check.
-    pub health: Option<HealthReport>,
-    /// Where the job may run.
-    #[serde(skip_serializing_if = "Constraints::is_empty")]
-    pub constraints: Constraints,
-    /// The problems of the job's volumes and of its node's disk.
-    #[serde(skip_serializing_if = "StorageHealth::is_good")]
-    pub storage_health: StorageHealth,
-    /// The job's TCP engine; `None` if its node is of an earlier release or doesn't respond, or the job is checkpointed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tcp: Option<crate::TcpEngine>,
-    /// The state of the job's standby copy.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub standby: Option<crate::StandbyStatus>,
-    /// What restarts the job when its node is down.
-    #[serde(skip_serializing_if = "crate::Failover::is_manual")]
-    pub failover: crate::Failover,
-    /// The node that would declare the job lost. Without one, the job doesn't fail over automatically.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub witness: Option<String>,
-    /// The job's labels; empty also if its node doesn't respond.
-    #[serde(skip_serializing_if = "std::collections::BTreeMap::is_empty")]
-    pub labels: std::collections::BTreeMap<String, String>,
-    /// Its containers, if it has several.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub containers: Vec<crate::jobs::added_containers::ContainerStatus>,
 }
 
 /// The problems of a running job's storage.
@@ -198,43 +199,11 @@ impl StorageHealth {
     }
 }
 
-/// A [`JobView`] or [`JobInspection`] with the job's [`ServiceStatus`]. It and `T` decode as each other.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobEntry<T = JobView> {
-    /// The fields that every release reports.
-    #[serde(flatten)]
-    pub base: T,
-    /// The others.
-    #[serde(flatten)]
-    pub service: ServiceStatus,
-}
-
-impl<T> JobEntry<T> {
-    /// An entry with these fields.
-    pub fn new(base: T, service: ServiceStatus) -> JobEntry<T> {
-        JobEntry { base, service }
-    }
-}
-
-impl<T> From<T> for JobEntry<T> {
-    fn from(base: T) -> JobEntry<T> {
-        JobEntry::new(base, ServiceStatus::default())
-    }
-}
-
-impl<T> std::ops::Deref for JobEntry<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.base
-    }
-}
-
 /// Response to [`crate::request::Jobs`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobListing {
     /// The jobs of the cluster.
-    pub jobs: Vec<JobEntry>,
+    pub jobs: Vec<JobView>,
     /// The reasons why the list may be incomplete (an unreachable node or store), one sentence each.
     pub warnings: Vec<String>,
     /// The names of the lost jobs that no later job has replaced, even if `jobs` omits exited ones.
@@ -246,7 +215,7 @@ pub struct JobListing {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LifecycleReport {
     /// The job after the operation.
-    pub job: JobEntry,
+    pub job: JobView,
     /// Anything that the operator may not expect, one sentence each.
     #[serde(default)]
     pub warnings: Vec<String>,
@@ -264,7 +233,7 @@ pub struct LifecycleReport {
 
 impl LifecycleReport {
     /// A report without warnings.
-    pub fn new(job: JobEntry) -> LifecycleReport {
+    pub fn new(job: JobView) -> LifecycleReport {
         LifecycleReport { job, warnings: Vec::new(), volume: None, definition: None, own_volumes: Vec::new() }
     }
 }

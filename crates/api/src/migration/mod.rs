@@ -5,7 +5,7 @@ pub(crate) mod figures;
 pub(crate) mod history;
 pub(crate) mod limits;
 pub(crate) mod locks;
-pub(crate) mod move_summary;
+pub(crate) mod summary;
 
 use std::ffi::OsString;
 use std::fmt;
@@ -15,8 +15,9 @@ use std::path::{Path, PathBuf};
 use identity::{Fingerprint, LinkKey};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::migration::figures::{LinkQuality, MigrationSummary, Prediction, Rates};
+use crate::migration::figures::{LinkQuality, Prediction, Rates};
 use crate::migration::limits::{MigrationLimits, RequestedLimits};
+use crate::migration::summary::MigrationSummary;
 use crate::process::job::{NodeAddress, SocketPlacement};
 use crate::wire::base64_bytes;
 use crate::wire::reply::ApiError;

@@ -90,7 +90,7 @@ requests! {
     // Jobs.
     /// Starts a job, and responds once its program has been executed.
     Run as "run_defined" (definition: Box<JobDefinition>) -> JobView,
-    Inspect { job: String } -> JobEntry<JobInspection>,
+    Inspect { job: String } -> JobInspection,
     /// Forwards a [`ShimRequest`] that has a single response to the job's shim. The daemon doesn't decode it.
     Ask { job: String, question: Value } -> JobResponse,
     Kill { job: String, signal: i32 } -> (),

@@ -33,7 +33,7 @@ pub enum LogRequest {
 pub enum ShimRequest {
     /// Reports the job's status. Reply: [`ShimStatus`].
     Status,
-    /// Sends a [`ShimReport`], without a `Reply`, at once and whenever the job's main process or health changes. The
+    /// Sends a [`ShimStatus`], without a `Reply`, at once and whenever the job's main process or health changes. The
     /// shim closes the connection at its next [`ShimEvent`].
     WatchStatus,
     /// Returns the shim's startup parameters, for a daemon that can no longer read the job's directory. Reply:
@@ -179,14 +179,6 @@ pub struct ShimStatus {
     /// The shim's release; `None` for release 0.1.0.
     #[serde(default)]
     pub release: Option<String>,
-}
-
-/// A [`ShimStatus`] with additional fields. Each decodes as the other.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShimReport {
-    /// The fields that every release reports.
-    #[serde(flatten)]
-    pub status: ShimStatus,
     /// The node that still has pages of the job, during post-copy.
     #[serde(default)]
     pub pages_at: Option<String>,
@@ -196,13 +188,6 @@ pub struct ShimReport {
     /// Whether the job has sent `READY=1`, if this shim has started it with `--notify`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_notified: Option<bool>,
-}
-
-impl ShimReport {
-    /// A report with these fields.
-    pub fn new(status: ShimStatus, pages_at: Option<String>) -> Self {
-        Self { status, pages_at, health: None, has_notified: None }
-    }
 }
 
 /// The state of a shim.

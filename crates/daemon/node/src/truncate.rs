@@ -1,7 +1,7 @@
 //! Truncates command lines for store records and listings. A single one can be larger than all other job records
 //! together.
 
-use api::JobEntry;
+use api::JobView;
 
 /// Maximum size of a job's command line in its store record and in a listing, in bytes.
 pub const COMMAND_BYTES: usize = 4096;
@@ -26,10 +26,10 @@ pub fn command(argv: &[String], bytes: usize) -> Vec<String> {
 }
 
 /// Truncates the command lines of a listing so that it fits into one frame.
-pub(crate) fn listing(mut jobs: Vec<JobEntry>) -> Vec<JobEntry> {
+pub(crate) fn listing(mut jobs: Vec<JobView>) -> Vec<JobView> {
     let bytes = COMMAND_BYTES.min(LISTING_BYTES / jobs.len().max(1));
     for job in &mut jobs {
-        job.base.argv = command(&job.argv, bytes);
+        job.argv = command(&job.argv, bytes);
     }
     jobs
 }

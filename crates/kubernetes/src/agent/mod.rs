@@ -223,7 +223,7 @@ impl Agent<'_> {
         // The jobs of all nodes count, because they need this node's routes and its part of the store.
         let jobs = match self.daemon.call(&request::Jobs::new(false)).await {
             Err(ClientError::NotRunning { .. }) => Vec::new(),
-            listing => listing?.jobs.into_iter().map(|job| job.base.name).collect(),
+            listing => listing?.jobs.into_iter().map(|job| job.name).collect(),
         };
         ensure!(jobs.is_empty(), "the RuntimeClass is gone, but migd stays while these jobs run: {}", jobs.join(", "));
         self.is_installed.store(false, Ordering::Relaxed);

@@ -1,6 +1,6 @@
 //! Evicts the pods whose shims have found them above a limit of ephemeral storage, with the status that a kubelet would give.
 
-use api::JobEntry;
+use api::JobView;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::events::EventType;
@@ -13,8 +13,8 @@ use crate::binding::{Binding, EXCESS_LABEL, POD_LABEL};
 /// A kubelet notices a new annotation at once, but a new phase only at its next periodic sync.
 const ANNOTATION: &str = "migd.internal/evicted";
 
-pub async fn enforce(kube: &kube::Client, job: &JobEntry) -> kube::Result<()> {
-    let labels = &job.service.labels;
+pub async fn enforce(kube: &kube::Client, job: &JobView) -> kube::Result<()> {
+    let labels = &job.labels;
     let holder = labels.get(POD_LABEL).and_then(|pod| pod.split_once('/'));
     let Some((message, (namespace, name))) = labels.get(EXCESS_LABEL).zip(holder) else { return Ok(()) };
     let api = Api::<Pod>::namespaced(kube.clone(), namespace);

@@ -158,11 +158,11 @@ impl Observer {
             Ok(_) => return Job::Absent,
             Err(error) => return Job::Unknown(error.to_string()),
         };
-        match (job.state, Binding::of(&job.service.labels), job.base.moving_to) {
+        match (job.state, Binding::of(&job.labels), job.moving_to) {
             (_, _, Some(to)) => Job::Moving { to },
-            (JobState::Running, Some(binding), _) => Job::Running { binding, node: job.base.node },
+            (JobState::Running, Some(binding), _) => Job::Running { binding, node: job.node },
             (JobState::Exited, binding, _) => binding.map_or(Job::Absent, Job::Stopped),
-            (state, ..) => Job::Unknown(format!("job {name} on node {} is in the state {state:?}", job.base.node)),
+            (state, ..) => Job::Unknown(format!("job {name} on node {} is in the state {state:?}", job.node)),
         }
     }
 

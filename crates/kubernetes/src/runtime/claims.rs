@@ -53,7 +53,7 @@ pub async fn obstacle(daemon: &Client, volumes: &Volumes, job: &str) -> Option<S
                 "volume {name} is on node {node}, which is down; start that node, or if it is lost: kubectl delete node {node}"
             ),
             (_, Some(user)) => {
-                let mut labels = crate::binding::describe(daemon, &user).await.ok()??.service.labels;
+                let mut labels = crate::binding::describe(daemon, &user).await.ok()??.labels;
                 let holder = labels.remove(crate::binding::POD_LABEL)?;
                 let (namespace, pod) = holder.split_once('/')?;
                 format!(

@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use api::added_containers::{ContainerAction, ContainerState, ContainerStatus, join_path};
 use api::exec::ExecRequest;
 use api::{
-    AttachEvent, AttachInput, ClientError, JobEntry, JobState, JobUpdate, LifecycleRequest, Limits, StopOptions,
+    AttachEvent, AttachInput, ClientError, JobState, JobUpdate, JobView, LifecycleRequest, Limits, StopOptions,
     TcpEngine, request,
 };
 use nix::libc::SIGKILL;
@@ -202,8 +202,8 @@ impl Container {
     }
 
     /// Its status in the job.
-    pub fn status_in<'a>(&self, job: &'a JobEntry) -> Option<&'a ContainerStatus> {
-        job.service.containers.iter().find(|status| Some(&status.name) == self.name.as_ref())
+    pub fn status_in<'a>(&self, job: &'a JobView) -> Option<&'a ContainerStatus> {
+        job.containers.iter().find(|status| Some(&status.name) == self.name.as_ref())
     }
 
     pub fn label(&self) -> String {
@@ -234,7 +234,7 @@ impl Container {
                 if job.node != self.pod.node {
                     self.lend_cgroup()?;
                 }
-                (job.base.id, true)
+                (job.id, true)
             }
             (Step::Launch, job) => match self.launch(job).await {
                 Ok(id) => (id, false),
@@ -288,7 +288,7 @@ impl Container {
     }
 
     /// Returns the job's ID.
-    async fn launch(&self, job: Option<JobEntry>) -> anyhow::Result<String> {
+    async fn launch(&self, job: Option<JobView>) -> anyhow::Result<String> {
         let (pod, mut definition) = (&self.pod, self.translation.definition.clone());
         let (Some(name), Some(job)) = (&self.name, &job) else {
             if job.is_some() {
@@ -314,7 +314,7 @@ impl Container {
         };
         let can_filter = definition.container.iter().flat_map(|it| it.capabilities).any(|it| it.contains("NET_ADMIN"));
         ensure!(
-            !can_filter || job.service.tcp == Some(TcpEngine::Kernel),
+            !can_filter || job.tcp == Some(TcpEngine::Kernel),
             "{} has NET_ADMIN, but its netfilter rules would not apply to the pod's TCP; create a new pod that has this \
              capability from the start",
             self.label()

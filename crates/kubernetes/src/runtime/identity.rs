@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use anyhow::{Context, ensure};
-use api::{Client, JobEntry};
+use api::{Client, JobView};
 
 use crate::binding::{self, Binding, FINISHED_ANNOTATION, JOB_ANNOTATION, OBSERVER_ANNOTATION, Role};
 use crate::pod_settings::{self, PodSettings};
@@ -57,7 +57,7 @@ impl Identity {
         Ok(own)
     }
 
-    fn role_in(&self, job: &JobEntry) -> Option<Role> {
-        Binding::of(&job.service.labels)?.role(&self.uid)
+    fn role_in(&self, job: &JobView) -> Option<Role> {
+        Binding::of(&job.labels)?.role(&self.uid)
     }
 }

@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use api::{
-    ApiError, Client, ClientError, ErrorKind, JobDefinition, JobEntry, JobState, JobView, LifecycleReport,
-    LifecycleRequest, request,
+    ApiError, Client, ClientError, ErrorKind, JobDefinition, JobState, JobView, LifecycleReport, LifecycleRequest,
+    request,
 };
 use oci_spec::runtime::Spec;
 use tokio::sync::Mutex;
@@ -40,7 +40,7 @@ pub struct Pod {
 #[derive(Debug)]
 pub struct View {
     /// `None` if it doesn't exist.
-    pub job: Option<JobEntry>,
+    pub job: Option<JobView>,
     /// Whether the pod controls it, or may create it.
     pub is_holder: bool,
 }
@@ -90,7 +90,7 @@ impl Pod {
             Err(error @ ClientError::Api(ApiError { kind: ErrorKind::Unavailable, .. })) => loop {
                 match self.view().await?.job {
                     Some(job) if job.state == JobState::Starting => tokio::time::sleep(POLL_INTERVAL).await,
-                    Some(job) if job.state == JobState::Running => break job.base,
+                    Some(job) if job.state == JobState::Running => break job,
                     _ => return Err(error),
                 }
             },
@@ -106,16 +106,16 @@ impl Pod {
     }
 
     /// The PID of the job's first container, if that runs on this node.
-    pub fn local_pid(&self, job: &JobEntry) -> Option<i32> {
+    pub fn local_pid(&self, job: &JobView) -> Option<i32> {
         job.pid.filter(|_| job.node == self.node && job.state == JobState::Running)
     }
 }
 
 /// Whether the pod with this UID on this node controls a job. A holder whose job has migrated is about to be replaced, so
 /// its deletion must not stop the job. The controller does that if no pod takes over.
-pub fn controls(job: &JobEntry, pod_uid: &str, node: &str) -> bool {
+pub fn controls(job: &JobView, pod_uid: &str, node: &str) -> bool {
     let has_left = job.node != node && job.state == JobState::Running;
-    Binding::of(&job.service.labels).is_some_and(|it| it.holder == pod_uid && (!has_left || it.observers.is_empty()))
+    Binding::of(&job.labels).is_some_and(|it| it.holder == pod_uid && (!has_left || it.observers.is_empty()))
 }
 
 /// Whether a request may succeed later: the job is migrating, or a daemon is restarting.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use api::{MovePhase, MoveSummary};
+use api::{MigrationSummary, MovePhase};
 
 /// The statistics of a migration, as the source sees it.
 #[derive(Debug)]
@@ -57,9 +57,9 @@ impl Stats {
 
     /// Builds the summary. `running` is when the target's confirmation arrived that the job runs. The downtime thus
     /// needs no synchronised clocks and is never underestimated, since it includes that message's latency.
-    pub fn summary(self, from: &str, to: &str, epoch: u64, running: Instant, sent: u64) -> MoveSummary {
+    pub fn summary(self, from: &str, to: &str, epoch: u64, running: Instant, sent: u64) -> MigrationSummary {
         let stopped = self.stopped_at.unwrap_or(running);
-        MoveSummary {
+        MigrationSummary {
             from: from.to_owned(),
             to: to.to_owned(),
             epoch,
@@ -68,6 +68,9 @@ impl Stats {
             precopy_bytes: self.bytes_at_stop,
             freeze_bytes: sent.saturating_sub(self.bytes_at_stop),
             phases: self.phases,
+            throttled: None,
+            predicted_downtime: None,
+            post_copy: None,
         }
     }
 }

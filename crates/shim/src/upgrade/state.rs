@@ -13,7 +13,7 @@ pub struct Upgrades {
     pub(super) status: watch::Sender<Option<UpgradeStatus>>,
     /// The number of descriptors in the job's store.
     pub(crate) stored: AtomicUsize,
-    /// See [`api::ShimReport::has_notified`].
+    /// See [`api::ShimStatus::has_notified`].
     pub has_notified: watch::Sender<Option<bool>>,
 }
 

@@ -453,7 +453,7 @@ impl Server<'_> {
                     precopy_bytes: summary.phases.iter().find(|phase| phase.name == PRECOPY).map(|phase| phase.bytes),
                     paused_bytes: Some(summary.freeze_bytes),
                     bulk_mb_s: bulk.map(|phase| phase.bytes as f64 / phase.duration_us as f64),
-                    phases: summary.basic.phases.into_iter().map(phase).collect(),
+                    phases: summary.phases.into_iter().map(phase).collect(),
                 })
             }
             Process::Criu(server) => {

@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 
 use super::{Lab, call};
 use api::{
-    Client, Isolation, JobDefinition, JobView, MigrationEvent, MigrationOutcome, MoveSummary, RunRequest,
+    Client, Isolation, JobDefinition, JobView, MigrationEvent, MigrationOutcome, MigrationSummary, RunRequest,
     SocketPlacement, request,
 };
 
@@ -14,7 +14,7 @@ use api::{
 #[derive(Debug, Clone)]
 pub struct Moved {
     /// The shims' measurements.
-    pub summary: MoveSummary,
+    pub summary: MigrationSummary,
     /// Just before the request.
     pub began: Instant,
     /// Just after the response.
@@ -134,7 +134,7 @@ impl Lab {
         let outcome = self.migrate(job, from, to, sockets);
         let ended = Instant::now();
         match outcome.with_context(|| format!("the migration of {job} from {from} to {to} failed"))? {
-            MigrationOutcome::Moved(summary) => Ok(Moved { summary: summary.basic, began, ended }),
+            MigrationOutcome::Moved(summary) => Ok(Moved { summary: *summary, began, ended }),
             MigrationOutcome::Refused { reasons, .. } => {
                 bail!("the migration of {job} to {to} was refused: {}", reasons.join("; "))
             }
@@ -158,6 +158,6 @@ impl Lab {
     /// # Errors
     /// The daemon's error.
     pub fn jobs(&self, node: &str) -> anyhow::Result<Vec<JobView>> {
-        Ok(call(&self.control(node), &request::Jobs::new(true))?.jobs.into_iter().map(|job| job.base).collect())
+        Ok(call(&self.control(node), &request::Jobs::new(true))?.jobs)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use api::JobEntry;
+use api::JobView;
 
 /// The states that a filter can name.
 const STATES: [&str; 9] =
@@ -55,18 +55,16 @@ fn one_of(states: &[&'static str], value: &str) -> Result<&'static str, String> 
 }
 
 /// Whether a job in this state passes the filters. As in Docker, it must match one filter of each key, and all labels.
-pub fn passes(filters: &[Filter], job: &JobEntry, state: &str) -> bool {
+pub fn passes(filters: &[Filter], job: &JobView, state: &str) -> bool {
     let matches = |filter: &Filter| match filter {
         Filter::Name(text) => job.name.contains(text),
         Filter::Id(prefix) => job.id.starts_with(prefix),
         Filter::Node(node) => job.node == *node,
         Filter::State(wanted) => state == *wanted,
         Filter::Label(key, wanted) => {
-            job.service.labels.get(key).is_some_and(|value| wanted.as_ref().is_none_or(|wanted| wanted == value))
+            job.labels.get(key).is_some_and(|value| wanted.as_ref().is_none_or(|wanted| wanted == value))
         }
-        Filter::Health(wanted) => {
-            job.service.health.as_ref().map_or("none".into(), |it| it.state.to_string()) == *wanted
-        }
+        Filter::Health(wanted) => job.health.as_ref().map_or("none".into(), |it| it.state.to_string()) == *wanted,
     };
     let key = std::mem::discriminant::<Filter>;
     filters.iter().all(|filter| match filter {

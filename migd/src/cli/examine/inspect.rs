@@ -13,8 +13,8 @@ use crate::cli::shared::failure;
 use crate::cli::shared::output::{command_line, sanitize, size};
 use api::added_containers::{ContainerState, ContainerStatus};
 use api::{
-    Capabilities, Client, GatewayConnections, JobEntry, JobInspection, JobState, JobStorage, Limits, Mount, Source,
-    request, unix_ms,
+    Capabilities, Client, GatewayConnections, JobInspection, JobState, JobStorage, Limits, Mount, Source, request,
+    unix_ms,
 };
 use host::stdout::{print, print_json};
 
@@ -68,8 +68,8 @@ async fn inspect_job(client: &Client, job: String, args: &InspectArgs) -> anyhow
     Ok(if args.json { print_json(&inspection) } else { print(&describe(&inspection)) }?)
 }
 
-fn describe(inspection: &JobEntry<JobInspection>) -> String {
-    let JobEntry { base: JobInspection { job, spec, detail }, service, .. } = inspection;
+fn describe(inspection: &JobInspection) -> String {
+    let JobInspection { job, spec, detail } = inspection;
     let now = unix_ms();
     let mut text = String::new();
     let mut line = |key: &str, value: &str| {
@@ -83,42 +83,42 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
     if let Some(address) = job.address6 {
         line("ipv6", &address.to_string());
     }
-    if let Some(engine) = service.tcp {
+    if let Some(engine) = job.tcp {
         line("tcp", &engine.to_string());
     }
-    line("state", &state(job, service, detail.as_ref().and_then(|detail| detail["pages_at"].as_str()), now));
-    service.containers.iter().for_each(|status| line("container", &sanitize(&container(status))));
-    if let Some(standby) = &service.standby {
+    line("state", &state(job, detail.as_ref().and_then(|detail| detail["pages_at"].as_str()), now));
+    job.containers.iter().for_each(|status| line("container", &sanitize(&container(status))));
+    if let Some(standby) = &job.standby {
         let copy =
             standby.since_ms.map_or("no copy yet".to_owned(), |at| format!("{} old", age(now.saturating_sub(at))));
         let parts = [standby.node.as_ref().map(|node| format!("node {node}")), Some(copy), standby.error.clone()];
         line("standby", &Vec::from_iter(parts.into_iter().flatten()).join(", "));
     }
-    if !service.failover.is_manual() {
-        line("failover", &format!("{}, witness: {}", service.failover, service.witness.as_deref().unwrap_or("none")));
+    if !job.failover.is_manual() {
+        line("failover", &format!("{}, witness: {}", job.failover, job.witness.as_deref().unwrap_or("none")));
     }
-    if let Some(health) = &service.health {
+    if let Some(health) = &job.health {
         let checked = health.checked_ms.map(|at| format!(", checked {} ago", age(now.saturating_sub(at))));
         let failures = (health.failures > 0).then(|| format!(", {} failed in a row", health.failures));
         line("health", &format!("{}{}{}", health.state, checked.unwrap_or_default(), failures.unwrap_or_default()));
         health.output.lines().for_each(|text| line("check", &sanitize(text)));
     }
-    if service.restart_policy != api::RestartPolicy::No || service.restarts > 0 {
-        line("restart", &service.restart_policy.to_string());
-        line("restarts", &service.restarts.to_string());
+    if job.restart_policy != api::RestartPolicy::No || job.restarts > 0 {
+        line("restart", &job.restart_policy.to_string());
+        line("restarts", &job.restarts.to_string());
     }
-    service.labels.iter().for_each(|(key, value)| line("label", &sanitize(&format!("{key}={value}"))));
-    let constraints = &service.constraints;
+    job.labels.iter().for_each(|(key, value)| line("label", &sanitize(&format!("{key}={value}"))));
+    let constraints = &job.constraints;
     constraints.require.iter().for_each(|label| line("requires", &label.to_string()));
     constraints.anti_affinity.iter().for_each(|other| line("avoids", &sanitize(other)));
     if constraints.pin {
         line("pinned", "yes");
     }
     // The state has the exit of any other job that has exited.
-    if let Some(exit) = if job.exit.is_some() { job.exit.filter(|_| service.stopped) } else { service.last_exit } {
+    if let Some(exit) = if job.exit.is_some() { job.exit.filter(|_| job.stopped) } else { job.last_exit } {
         line("last run", &exit.to_string());
     }
-    if let Some(error) = &service.start_error {
+    if let Some(error) = &job.start_error {
         line("error", &sanitize(error));
     }
     if let Some(release) = &job.shim_release {
@@ -212,7 +212,7 @@ fn describe(inspection: &JobEntry<JobInspection>) -> String {
             line("sockets", &if counts.is_empty() { "none".into() } else { counts.join(", ") });
         }
         if let Ok(threads) = serde_json::from_value::<api::NetThreadStatus>(take("net_threads"))
-            && service.tcp != Some(api::TcpEngine::Kernel)
+            && job.tcp != Some(api::TcpEngine::Kernel)
         {
             let api::NetThreadStatus { setting, running, .. } = threads;
             line(

@@ -15,8 +15,8 @@ use crate::cli::shared::table::print_table;
 use crate::cli::shared::target::node_name;
 use api::added_containers::ContainerState;
 use api::{
-    ApiError, Client, ErrorKind, Exit, JobEntry, JobState, JobView, NodeList, NodeRoute, NodeView, ServiceStatus,
-    ShimReport, ShimRequest, StorageHealth, request, unix_ms,
+    ApiError, Client, ErrorKind, Exit, JobState, JobView, NodeList, NodeRoute, NodeView, ShimRequest, ShimStatus,
+    StorageHealth, request, unix_ms,
 };
 
 /// Maximum width of the COMMAND column, in characters.
@@ -97,7 +97,7 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
         if ports.is_empty() {
             print_table(header, rows.into_iter())?;
         } else {
-            let of_job = |job: &JobEntry| {
+            let of_job = |job: &JobView| {
                 let own = ports.iter().filter(|(id, _)| *id == job.id);
                 own.map(|(_, port)| port.to_string()).collect::<Vec<_>>().join(",")
             };
@@ -118,9 +118,9 @@ fn lost_warning(names: &[String]) -> Option<String> {
 }
 
 /// The reason why the first job that waits to start does so.
-fn waiting_warning(jobs: &[JobEntry]) -> Option<String> {
+fn waiting_warning(jobs: &[JobView]) -> Option<String> {
     jobs.iter().filter(|job| job.state == JobState::Starting).find_map(|job| {
-        let error = job.service.start_error.as_ref()?;
+        let error = job.start_error.as_ref()?;
         Some(format!("job {} waits to start: {error}; for a remedy: migd doctor {}", job.name, job.node))
     })
 }
@@ -140,7 +140,7 @@ async fn check_nodes(client: &Client, filters: &mut [Filter]) -> anyhow::Result<
 }
 
 /// The IDs of the jobs that a name or ID prefix selects. Without `all`, a name selects only its latest job.
-fn select(jobs: &[JobEntry], selector: &str, all: bool) -> Vec<String> {
+fn select(jobs: &[JobView], selector: &str, all: bool) -> Vec<String> {
     let mut found: Vec<_> = jobs.iter().filter(|job| job.name == selector).collect();
     if found.is_empty() {
         found.extend(jobs.iter().filter(|job| selector.len() > 1 && job.id.starts_with(selector)));
@@ -161,16 +161,16 @@ async fn pages_at(client: &Client, job: &JobView) -> Option<String> {
     }
     let question = host::json::to_value(ShimRequest::Status).ok()?;
     let response = client.call(&request::Ask::new(job.id.clone(), question)).await.ok()?;
-    serde_json::from_value::<ShimReport>(response.answer).ok()?.pages_at
+    serde_json::from_value::<ShimStatus>(response.answer).ok()?.pages_at
 }
 
-fn row(job: &JobEntry, pages_at: Option<&str>, now: u64, whole: bool) -> [String; 7] {
+fn row(job: &JobView, pages_at: Option<&str>, now: u64, whole: bool) -> [String; 7] {
     [
         job.name.clone(),
         if whole { job.id.clone() } else { job.id.chars().take(12).collect() },
         location(job),
         job.address.to_string(),
-        state(job, &job.service, pages_at, now),
+        state(job, pages_at, now),
         format!("{} ago", age(now.saturating_sub(job.created_ms))),
         if whole { command_line(&job.argv) } else { command(&job.argv) },
     ]
@@ -186,10 +186,10 @@ pub fn location(job: &JobView) -> String {
 }
 
 /// The job's state in one word, for filters and counts.
-pub fn state_name(job: &JobEntry) -> &'static str {
+pub fn state_name(job: &JobView) -> &'static str {
     match job.state {
-        JobState::Starting if job.service.restart_at_ms.is_some() => "restarting",
-        JobState::Exited if job.service.stopped => "stopped",
+        JobState::Starting if job.restart_at_ms.is_some() => "restarting",
+        JobState::Exited if job.stopped => "stopped",
         JobState::Starting => "starting",
         JobState::Running => "running",
         JobState::Moving => "moving",
@@ -201,25 +201,25 @@ pub fn state_name(job: &JobEntry) -> &'static str {
 }
 
 /// The job's state as shown in tables. `pages_at` is the source of its post-copy migration, if that is known.
-pub fn state(job: &JobView, service: &ServiceStatus, pages_at: Option<&str>, now: u64) -> String {
+pub fn state(job: &JobView, pages_at: Option<&str>, now: u64) -> String {
     match (job.state, &job.moving_to, job.exit) {
-        (JobState::Starting, ..) if service.start_error.is_some() => "waiting to start".into(),
-        (JobState::Starting, ..) => match (service.restart_at_ms, service.last_exit) {
+        (JobState::Starting, ..) if job.start_error.is_some() => "waiting to start".into(),
+        (JobState::Starting, ..) => match (job.restart_at_ms, job.last_exit) {
             (Some(at), Some(exit)) if at >= now + 1000 => format!("restarting in {}, {exit}", age(at - now)),
             (Some(_), Some(exit)) => format!("restarting, {exit}"),
             _ => "starting".into(),
         },
-        (JobState::Running, ..) if service.stopped => "stopping".into(),
-        (JobState::Exited, ..) if service.stopped => {
+        (JobState::Running, ..) if job.stopped => "stopping".into(),
+        (JobState::Exited, ..) if job.stopped => {
             format!("stopped {} ago", age(now.saturating_sub(job.finished_ms.unwrap_or(now))))
         }
         (JobState::Running, ..) if job.cut_off => "running, cut off".into(),
         (JobState::Running, ..) => {
-            let health = service.health.as_ref().map(|health| format!(" ({})", health.state));
+            let health = job.health.as_ref().map(|health| format!(" ({})", health.state));
             let shim = job.shim_release.as_ref().map(|release| format!(", shim {release}"));
-            let storage = storage_problem(&service.storage_health);
-            let down = service.containers.iter().filter(|it| it.state != ContainerState::Running).count();
-            let containers = match (down, service.containers.len()) {
+            let storage = storage_problem(&job.storage_health);
+            let down = job.containers.iter().filter(|it| it.state != ContainerState::Running).count();
+            let containers = match (down, job.containers.len()) {
                 (0, _) => String::new(),
                 (down, all) => format!(", {} of {all} containers", all - down),
             };
@@ -235,7 +235,7 @@ pub fn state(job: &JobView, service: &ServiceStatus, pages_at: Option<&str>, now
             if job.out_of_memory {
                 exit += ", out of memory,";
             }
-            if service.replaced {
+            if job.replaced {
                 exit = format!("replaced, {exit}");
             }
             match job.finished_ms {

@@ -99,7 +99,7 @@ fn with_candidates(command: Command) -> Command {
 
 fn jobs() -> Vec<String> {
     let list: JobListing = request(&request::Jobs::new(true)).unwrap_or_default();
-    let names: std::collections::BTreeSet<_> = list.jobs.into_iter().map(|job| job.base.name).collect();
+    let names: std::collections::BTreeSet<_> = list.jobs.into_iter().map(|job| job.name).collect();
     names.into_iter().collect()
 }
 

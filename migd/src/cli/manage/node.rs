@@ -159,11 +159,11 @@ impl Losses {
         for job in listing?.jobs.into_iter().filter(|job| job.node == node) {
             let has_volumes = volumes.iter().any(|volume| volume.jobs.contains(&job.name));
             // A witness may have declared the job lost already.
-            let was_running = job.exit == Some(api::Exit::Lost) && !job.service.stopped;
-            if job.state != JobState::Exited || was_running && (has_volumes || job.service.start_error.is_some()) {
-                jobs.push(job.base);
-            } else if job.service.stopped || has_volumes {
-                idle.push(job.base);
+            let was_running = job.exit == Some(api::Exit::Lost) && !job.stopped;
+            if job.state != JobState::Exited || was_running && (has_volumes || job.start_error.is_some()) {
+                jobs.push(job);
+            } else if job.stopped || has_volumes {
+                idle.push(job);
             }
         }
         volumes.retain(|volume| volume.node == node && volume.shared_with.is_empty());

@@ -12,7 +12,7 @@ use crate::cli::examine::inspect::{self, InspectArgs};
 use crate::cli::examine::listing::{print_nodes, state_name};
 use crate::cli::shared::output::{self, warn};
 use crate::cli::shared::single_points;
-use api::{DaemonStatus, HealthState, JobEntry, JobListing, NodeList, StoreHealth, request};
+use api::{DaemonStatus, HealthState, JobListing, JobView, NodeList, StoreHealth, request};
 use host::stdout::{print, print_json};
 
 /// How long `migd version` waits for the daemon.
@@ -48,8 +48,7 @@ pub async fn status(target: &Target, args: StatusArgs) -> anyhow::Result<ExitCod
     warnings.dedup();
     warn(&warnings);
     let job_counts = count(jobs.jobs.iter().map(state_name));
-    let is_unhealthy =
-        |job: &&JobEntry| job.service.health.as_ref().is_some_and(|it| it.state == HealthState::Unhealthy);
+    let is_unhealthy = |job: &&JobView| job.health.as_ref().is_some_and(|it| it.state == HealthState::Unhealthy);
     let unhealthy: Vec<_> = jobs.jobs.iter().filter(is_unhealthy).map(|job| job.name.as_str()).collect();
     if output::is_json() {
         print_json(&json!({

@@ -15,7 +15,7 @@ use crate::cli::shared::storage::MigrationArgs;
 use crate::cli::shared::table::print_table;
 use crate::cli::shared::target::node_name;
 use api::{
-    ApiError, Client, DrainJob, DrainOutcome, DrainProgress, DrainReport, DrainRequest, DrainState, ErrorKind,
+    ApiError, Client, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,
     MigrationOptions, Prediction, request,
 };
 use host::stdout::{print, print_json, print_raw};
@@ -114,15 +114,15 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
     list.begin(&report)?;
     while report.outcome.is_none() {
         let event = tokio::select! {
-            event = connection.receive::<DrainProgress>() => event.unwrap_or(None),
+            event = connection.receive::<DrainEvent>() => event.unwrap_or(None),
             _ = interrupt.recv() => {
                 list.end()?;
                 return Ok(interrupted(&report));
             }
-            () = &mut deadline => Some(DrainProgress::Done(DrainOutcome::TimedOut)),
+            () = &mut deadline => Some(DrainEvent::Done(DrainOutcome::TimedOut)),
         };
         match event {
-            Some(DrainProgress::Job { job, notes }) => {
+            Some(DrainEvent::Job { job, notes }) => {
                 for note in notes.iter().map(|note| sanitize(&format!("{}: {note}", job.name))) {
                     // Each attempt repeats its notes.
                     if !report.notes.contains(&note) {
@@ -133,7 +133,7 @@ pub async fn drain(target: &Target, args: DrainArgs) -> anyhow::Result<ExitCode>
                 }
                 list.show(&mut report, job)?;
             }
-            Some(DrainProgress::Done(outcome)) => report.outcome = Some(outcome),
+            Some(DrainEvent::Done(outcome)) => report.outcome = Some(outcome),
             _ => {
                 list.end()?;
                 let message = format!("lost the connection to the daemon while node {} was being drained", report.node);

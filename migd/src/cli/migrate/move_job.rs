@@ -15,7 +15,7 @@ use crate::cli::shared::storage::MigrationArgs;
 use crate::cli::shared::target::node_name;
 use api::{
     ApiError, Client, ErrorKind, MigrationCheck, MigrationEvent, MigrationOptions, MigrationOutcome, MigrationSummary,
-    MoveSummary, Obstacle, Prediction, Rates, SocketPlacement, request,
+    Obstacle, Prediction, Rates, SocketPlacement, request,
 };
 use host::stdout::{print, print_json};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -285,7 +285,7 @@ async fn resolve(client: &Client, args: MoveArgs) -> anyhow::Result<ExitCode> {
 
 /// The result in one line.
 pub fn describe(name: &str, summary: &MigrationSummary) -> String {
-    let MoveSummary { from, to, downtime_us, total_us, precopy_bytes, freeze_bytes, .. } = &summary.basic;
+    let MigrationSummary { from, to, downtime_us, total_us, precopy_bytes, freeze_bytes, .. } = summary;
     let mut text = format!(
         "{name}: {from} -> {to} in {}, downtime {}; {} pre-copied, {} copied while paused",
         time(*total_us),
@@ -373,7 +373,7 @@ mod tests {
 
     #[test]
     fn summary_shows_downtime_bytes_and_phases() {
-        let mut summary = MigrationSummary::from(MoveSummary {
+        let mut summary = MigrationSummary {
             from: "A".into(),
             to: "B".into(),
             epoch: 2,
@@ -382,7 +382,10 @@ mod tests {
             precopy_bytes: 5_000_000,
             freeze_bytes: 300_000,
             phases: vec![MovePhase { name: "freeze".into(), duration_us: 2_000, bytes: 0 }],
-        });
+            throttled: None,
+            predicted_downtime: None,
+            post_copy: None,
+        };
         let line = "web: A -> B in 80.0 ms, downtime 12.3 ms; 5.0 MB pre-copied, 300.0 KB copied while paused";
         assert_eq!(describe("web", &summary), format!("{line}\n"));
         assert_eq!(describe_phases(&summary), "  freeze              2.0 ms\n");

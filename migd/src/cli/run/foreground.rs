@@ -78,7 +78,7 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
     let job = match args.job {
         Some(job) => {
             let request = api::LifecycleRequest::AddContainer(Box::new(definition));
-            client.call(&request::Lifecycle::new(job, request)).await?.job.base
+            client.call(&request::Lifecycle::new(job, request)).await?.job
         }
         None => client.call(&request::Run::new(Box::new(definition))).await?,
     };
@@ -86,7 +86,7 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
         let print_failed =
             || format!("job {} ({}) runs in the background, but its ID can't be printed", job.name, job.id);
         crate::cli::shared::output::result(&job, &format!("{}\n", job.id)).with_context(print_failed)?;
-        return Ok(super::ready::wait(&client, &job.into(), &args.ready).await);
+        return Ok(super::ready::wait(&client, &job, &args.ready).await);
     }
     let mut console = ExecReply::default();
     (console.id, console.name, console.node, console.terminal) = (job.id, job.name, job.node, args.terminal.tty);

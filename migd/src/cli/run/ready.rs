@@ -12,8 +12,8 @@ use crate::cli::shared::{failure, output};
 use api::readiness::Signs;
 use api::sockets::SocketDescription;
 use api::{
-    AttachEvent, Client, ClientError, Exit, HealthReport, HealthRequest, HealthState, JobEntry, JobState, JobView,
-    ShimReport, ShimRequest, request,
+    AttachEvent, Client, ClientError, Exit, HealthReport, HealthRequest, HealthState, JobState, JobView, ShimRequest,
+    ShimStatus, request,
 };
 
 /// The bounds of the interval between polls. Within them it is the time waited so far, divided by [`POLL_DIVISOR`].
@@ -54,7 +54,7 @@ struct Failure {
 }
 
 /// With `--wait`, waits until the job is ready. `job` is the daemon's reply to its start.
-pub async fn wait(client: &Client, job: &JobEntry, args: &ReadyArgs) -> ExitCode {
+pub async fn wait(client: &Client, job: &JobView, args: &ReadyArgs) -> ExitCode {
     if !args.wait {
         return ExitCode::SUCCESS;
     }
@@ -79,7 +79,7 @@ pub async fn wait(client: &Client, job: &JobEntry, args: &ReadyArgs) -> ExitCode
 
 struct Watch<'a> {
     client: &'a Client,
-    job: &'a JobEntry,
+    job: &'a JobView,
     /// The job's latest health.
     health: Option<HealthReport>,
     awaits_notification: bool,
@@ -94,7 +94,7 @@ impl Watch<'_> {
                 Some(now) if now.state != JobState::Unreachable => {
                     seen = Instant::now();
                     self.check_alive(&now)?;
-                    self.health = now.service.health;
+                    self.health = now.health;
                 }
                 _ if seen.elapsed() < UNREACHABLE_TIMEOUT => {}
                 _ => {
@@ -106,7 +106,7 @@ impl Watch<'_> {
             if self.health.as_ref().is_some_and(|health| health.state == HealthState::Unhealthy) {
                 return Err(self.still_runs(failure::GENERAL, "is unhealthy".into()));
             }
-            if let Some(ShimReport { health, has_notified, .. }) = self.ask(ShimRequest::Status).await {
+            if let Some(ShimStatus { health, has_notified, .. }) = self.ask(ShimRequest::Status).await {
                 let has_notified = has_notified.filter(|_| needs_notification);
                 self.awaits_notification = has_notified == Some(false);
                 let is_settled = health.is_some() || has_notified.is_some() || {
@@ -126,7 +126,7 @@ impl Watch<'_> {
     }
 
     /// The job's current entry; `None` if the daemon or the job's node doesn't respond.
-    async fn find(&self) -> Result<Option<JobEntry>, Failure> {
+    async fn find(&self) -> Result<Option<JobView>, Failure> {
         let Ok(listing) = self.client.call(&request::Jobs::new(true)).await else {
             return Ok(None);
         };
@@ -140,10 +140,9 @@ impl Watch<'_> {
     }
 
     /// Fails if the job has exited, even if its policy has restarted it since.
-    fn check_alive(&self, now: &JobEntry) -> Result<(), Failure> {
-        let service = &now.service;
-        let restarts = service.restart_at_ms.is_some() || service.restarts > self.job.service.restarts;
-        let Some(exit) = now.exit.or(service.last_exit.filter(|_| restarts)) else { return Ok(()) };
+    fn check_alive(&self, now: &JobView) -> Result<(), Failure> {
+        let restarts = now.restart_at_ms.is_some() || now.restarts > self.job.restarts;
+        let Some(exit) = now.exit.or(now.last_exit.filter(|_| restarts)) else { return Ok(()) };
         let how = match exit {
             Exit::Code(_) => exit.to_string(),
             _ => format!("was {exit}"),
@@ -181,7 +180,7 @@ impl Watch<'_> {
         if self.awaits_notification {
             reason += "; it has not sent READY=1";
         }
-        let JobView { name, node, .. } = &self.job.base;
+        let JobView { name, node, .. } = &self.job;
         let hint = Some(format!("the job was not stopped; to stop it: migd stop {name}"));
         Failure { status, reason: format!("on node {node} {reason}"), hint }
     }

@@ -56,7 +56,7 @@ async fn exit_of(client: &Client, selector: &str) -> Result<(JobView, Exit), Cli
             let JobListing { jobs, .. } = client.call(&request::Jobs::new(true)).await?;
             let is_named = |job: &JobView| job.name == selector || (selector.len() > 1 && job.id.starts_with(selector));
             let lost = jobs.into_iter().rfind(|job| job.exit == Some(Exit::Lost) && is_named(job));
-            Ok((lost.ok_or(error)?.base, Exit::Lost))
+            Ok((lost.ok_or(error)?, Exit::Lost))
         }
         Err(error) => Err(error),
     }

@@ -3,7 +3,7 @@
 
 use std::io::{Read, Write};
 
-use api::{JobEntry, unix_ms};
+use api::{JobView, unix_ms};
 use lab::Disks;
 use tests::counter::Counter;
 use tests::wait::wait_until;
@@ -89,7 +89,7 @@ fn upgrade(order: [&str; 3]) {
 fn await_standby_copy(lab: &Mixed) {
     let since_ms = Some(unix_ms());
     wait_until("job db has a fresh standby copy", || {
-        let jobs: Vec<JobEntry> = serde_json::from_str(&lab.migd("ps --json", &[])).expect("a list of jobs");
-        jobs.iter().filter_map(|job| job.service.standby.as_ref()).any(|copy| copy.since_ms > since_ms)
+        let jobs: Vec<JobView> = serde_json::from_str(&lab.migd("ps --json", &[])).expect("a list of jobs");
+        jobs.iter().filter_map(|job| job.standby.as_ref()).any(|copy| copy.since_ms > since_ms)
     });
 }

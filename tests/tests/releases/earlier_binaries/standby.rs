@@ -1,7 +1,7 @@
 //! The previous release and this one keep each other's standby copies, and exchange a job with binds and several
 //! containers. Copies of all kinds survive an upgrade.
 
-use api::{JobEntry, JobState, unix_ms};
+use api::{JobState, JobView, unix_ms};
 use lab::Disks;
 use tests::cli::{assert_says, expect, retry};
 use tests::wait::wait_until;
@@ -58,12 +58,12 @@ fn fail_over_after_upgrade(release: Release, upgrade: impl Fn(&mut Mixed, &str))
     let await_job = |lab: &Mixed, node: &str, standby: &str| {
         let since_ms = Some(unix_ms());
         wait_until(&format!("job db is protected on node {node} by node {standby}"), || {
-            let jobs: Vec<JobEntry> =
+            let jobs: Vec<JobView> =
                 serde_json::from_slice(&lab.try_migd("A", &["ps", "--json"]).stdout).unwrap_or_default();
             jobs.iter().any(|job| {
-                let copy = job.service.standby.as_ref().filter(|it| it.node.as_deref() == Some(standby));
+                let copy = job.standby.as_ref().filter(|it| it.node.as_deref() == Some(standby));
                 (job.state, job.node.as_str()) == (JobState::Running, node)
-                    && job.service.witness.is_some()
+                    && job.witness.is_some()
                     && copy.is_some_and(|copy| copy.since_ms > since_ms)
             })
         });

@@ -135,7 +135,7 @@ async fn handle_without_response(
     let entry = match request {
         LifecycleRequest::Stop(_) => silent_owner::stop(node, job, failure).await?,
         LifecycleRequest::Recover { node: only, recovery } if recovery.allow_stale_ms.is_some() => {
-            silent_owner::start(node, job, only.as_deref(), recovery, failure).await?.into()
+            silent_owner::start(node, job, only.as_deref(), recovery, failure).await?
         }
         _ => return Err(failure),
     };
@@ -192,8 +192,8 @@ pub async fn handle_here(
             LifecycleRequest::AddContainer(own) => {
                 let name = Box::pin(added::add(node, &job, *own)).await?;
                 let mut report = report(&job).await?;
-                report.job.base.id = format!("{id}/{name}");
-                report.job.base.name = format!("{}/{name}", report.job.name);
+                report.job.id = format!("{id}/{name}");
+                report.job.name = format!("{}/{name}", report.job.name);
                 Ok(report)
             }
             LifecycleRequest::Container(name, action) => {
@@ -328,7 +328,7 @@ async fn handle_without_node(
         LifecycleRequest::Recover { node, recovery } => (node, recovery),
         _ => return conflict(format!("was lost with node {former}"), format!("start it first: migd start {name}")),
     };
-    Ok(LifecycleReport::new(failover::start(node, job, target.as_deref(), recovery).await?.into()))
+    Ok(LifecycleReport::new(failover::start(node, job, target.as_deref(), recovery).await?))
 }
 
 async fn describe(
@@ -447,7 +447,7 @@ async fn revert(
 }
 
 /// The report about a run that has just started on this node.
-fn started(node: &Node, entry: api::JobEntry) -> LifecycleReport {
+fn started(node: &Node, entry: api::JobView) -> LifecycleReport {
     let mut report = LifecycleReport::new(entry);
     report.warnings.extend(node.jobs.get(&report.job.id).iter().flat_map(|job| refresh::outdated(&job.storage())));
     report
@@ -461,7 +461,7 @@ async fn start_on(
     recovery: Recovery,
 ) -> Result<LifecycleReport, ApiError> {
     if failed_disks::of_state(&node.storage).await {
-        return Ok(LifecycleReport::new(Box::pin(handover::start(node, job.id(), target, recovery)).await?.into()));
+        return Ok(LifecycleReport::new(Box::pin(handover::start(node, job.id(), target, recovery)).await?));
     }
     relocate::between(node, job.id(), &node.name, target).await?;
     let moved = Located { node: target.to_owned(), ..Located::of_local(job) };
@@ -573,5 +573,5 @@ async fn report(job: &LocalJob) -> Result<LifecycleReport, ApiError> {
         let message = format!("job {} has just left node {}", job.label(), job.file.node.name);
         ApiError::new(ErrorKind::Conflict, message).hint("repeat the command")
     };
-    job.entry().await.map(LifecycleReport::new).ok_or_else(moved)
+    job.view().await.map(LifecycleReport::new).ok_or_else(moved)
 }

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, JobEntry, JobInspection, JobResponse, JobStorage, Prevented};
+use api::{ApiError, JobInspection, JobResponse, JobStorage, Prevented};
 use daemon_node::node::Node;
 use daemon_node::node::locate::{self, Located, local};
 use daemon_node::node::registry::Phase;
@@ -37,19 +37,8 @@ pub async fn forward(node: &Arc<Node>, selector: &str, query: Value) -> Result<J
 /// As [`forward`].
 #[boxed]
 pub async fn inspect_located(node: &Arc<JobContext>, job: &Located) -> Result<JobInspection, ApiError> {
-    Ok(entry_of(node, job).await?.base)
-}
-
-/// As [`inspect_located`], with the job's status as a service.
-///
-/// # Errors
-/// As [`forward`].
-#[boxed]
-pub async fn entry_of(node: &Arc<JobContext>, job: &Located) -> Result<JobEntry<JobInspection>, ApiError> {
-    if let Some(JobEntry { base: job, service, .. }) =
-        locate::without_node(&node.store, job).await.as_ref().and_then(locate::entry_of)
-    {
-        return Ok(JobEntry::new(JobInspection { job, spec: None, detail: None }, service));
+    if let Some(job) = locate::without_node(&node.store, job).await.as_ref().and_then(locate::entry_of) {
+        return Ok(JobInspection { job, spec: None, detail: None });
     }
     if job.node == node.name {
         return inspect_here(node, &job.id).await;
@@ -58,14 +47,14 @@ pub async fn entry_of(node: &Arc<JobContext>, job: &Located) -> Result<JobEntry<
     Ok(node.peers.request(owner.peer, request::Inspect { id: job.id.clone() }).await?)
 }
 
-/// [`entry_of`] for a job of this node.
+/// [`inspect_located`] for a job of this node.
 ///
 /// # Errors
 /// [`api::ErrorKind::NotFound`].
 #[boxed]
-pub async fn inspect_here(node: &Arc<JobContext>, id: &str) -> Result<JobEntry<JobInspection>, ApiError> {
+pub async fn inspect_here(node: &Arc<JobContext>, id: &str) -> Result<JobInspection, ApiError> {
     let job = local(&node.jobs, id)?;
-    let JobEntry { base: view, service, .. } = job.entry().await.ok_or_else(|| locate::not_found(id))?;
+    let view = job.view().await.ok_or_else(|| locate::not_found(id))?;
     let alive = !matches!(job.status().phase, Phase::Ended(_) | Phase::Unclear);
     let detail = match alive {
         true => match job.shim().inspect().await {
@@ -96,7 +85,7 @@ pub async fn inspect_here(node: &Arc<JobContext>, id: &str) -> Result<JobEntry<J
         }
         detail
     });
-    Ok(JobEntry::new(JobInspection { job: view, spec: Some(job.spec()), detail }, service))
+    Ok(JobInspection { job: view, spec: Some(job.spec()), detail })
 }
 
 /// The key in [`JobInspection::detail`] of the CPU that the job would use on an idle node.

@@ -98,7 +98,7 @@ impl<'a> Selected<'a> {
     async fn find(node: &'a Arc<JobContext>, selector: &'a str) -> Result<Option<Selected<'a>>, ApiError> {
         let (job, Some(name)) = split_selector(selector) else { return Ok(None) };
         let LifecycleReport { job, definition, .. } = send(node, job, LifecycleRequest::Describe).await?;
-        let all = &job.service.containers;
+        let all = &job.containers;
         let Some(index) = all.iter().position(|container| container.name == name) else {
             if name == job.name && all.is_empty() {
                 return Ok(None);
@@ -119,7 +119,7 @@ impl<'a> Selected<'a> {
     /// Returns when the container has exited.
     async fn stop(&self, options: StopOptions) -> Result<LifecycleReport, ApiError> {
         let report = self.act(ContainerAction::Stop(options)).await?;
-        let own = report.job.service.containers.iter().find(|container| container.name == self.name);
+        let own = report.job.containers.iter().find(|container| container.name == self.name);
         if own.is_none_or(|own| own.state != ContainerState::Running) {
             return Ok(report);
         }

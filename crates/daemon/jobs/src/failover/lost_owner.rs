@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, JobEntry, JobInspection};
+use api::{ApiError, ErrorKind, JobInspection};
 use cluster_addr::JobRecord;
 use daemon_node::node::Node;
 use daemon_node::peer::client::REQUEST_TIMEOUT;
@@ -43,14 +43,14 @@ pub(crate) async fn ask(node: &Node, job: &JobRecord) -> Result<Response, ApiErr
                 connection.request(request::Sweep).await.ok()?;
             }
             let reply = connection.request(request::Inspect { id: job.id.to_string() }).await.ok()?;
-            Some(Result::<JobEntry<JobInspection>, ApiError>::from(reply))
+            Some(Result::<JobInspection, ApiError>::from(reply))
         };
         let inspected = timeout(REQUEST_TIMEOUT, inspected).await.ok().flatten();
         match inspected {
             Some(entry) => {
                 node.members.mark_seen(&owner.name);
                 // A daemon that has just started refuses all requests.
-                let may_have_it = entry.map_or_else(|it| it.kind != ErrorKind::NotFound, |it| !it.service.replaced);
+                let may_have_it = entry.map_or_else(|it| it.kind != ErrorKind::NotFound, |it| !it.job.replaced);
                 if !may_have_it || began.elapsed() >= TIMING.replace_after {
                     return Ok(Response::Declined);
                 }

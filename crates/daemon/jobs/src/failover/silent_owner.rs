@@ -18,7 +18,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, JobEntry, JobView, Recovery};
+use api::{ApiError, ErrorKind, JobView, Recovery};
 use cluster_addr::ClusterError;
 use cluster_addr::records::restart_key;
 use daemon_node::node::Node;
@@ -45,7 +45,7 @@ pub(crate) async fn has_lease(node: &Node, job: &Located) -> bool {
 /// Keeps a job with automatic failover from being restarted, and waits until its node has stopped it or its lease has
 /// expired. `failure` is the error of the request to its node.
 /// It is returned if the job has no lease, or the store is unreachable.
-pub(crate) async fn stop(node: &Arc<Node>, job: &Located, failure: ApiError) -> Result<JobEntry, ApiError> {
+pub(crate) async fn stop(node: &Arc<Node>, job: &Located, failure: ApiError) -> Result<JobView, ApiError> {
     let (name, owner) = (&job.name, &job.node);
     let Some(mut basis) = read(node, job).await.ok().filter(|it| it.records.has_failover()) else {
         return Err(failure);

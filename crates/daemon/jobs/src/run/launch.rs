@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, JobDefinition, JobEntry, JobView, RunRequest, TcpEngine, User};
+use api::{ApiError, ErrorKind, JobDefinition, JobView, RunRequest, TcpEngine, User};
 use cluster_addr::JobId;
 use daemon_cluster::placement::admission;
 use daemon_cluster::placement::search::{self, Search};
@@ -148,7 +148,7 @@ pub async fn run_here(
     let driver = Driver::new(node, Machine::create(description));
     let started = driver.handle().request(Request::Start(options), "started");
     driver.spawn()?;
-    let job = await_start(&node.jobs, id.as_str(), started).await?.base;
+    let job = await_start(&node.jobs, id.as_str(), started).await?;
     if let Err(error) = supersede_lost(node, &job.name, replaces).await {
         tracing::warn!(job = job.id, %error, "can't record yet that the job replaces a lost one");
     }
@@ -172,7 +172,7 @@ pub(crate) async fn await_start<T>(
     jobs: &Registry,
     id: &str,
     reply: impl Future<Output = Result<T, ApiError>>,
-) -> Result<JobEntry, ApiError> {
+) -> Result<JobView, ApiError> {
     let has_started = |phase: &Phase| *phase != Phase::Starting;
     // Volumes may take any time to arrive, so only the shim has a limit.
     let stuck = async {
@@ -197,7 +197,7 @@ pub(crate) async fn await_start<T>(
     let job = locate::local(jobs, id)?;
     job.wait(START_TIMEOUT, has_started).await;
     let message = || format!("job {} moved to another node while it was starting", job.label());
-    job.entry().await.ok_or_else(|| ApiError::new(ErrorKind::Conflict, message()))
+    job.view().await.ok_or_else(|| ApiError::new(ErrorKind::Conflict, message()))
 }
 
 /// Keeps the lost jobs whose name a new job has taken from being restarted, and removes the one that it `replaces`.

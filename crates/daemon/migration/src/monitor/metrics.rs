@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
-use api::{HealthState, JobEntry, JobState, Pressure, StoreHealth};
+use api::{HealthState, JobState, JobView, Pressure, StoreHealth};
 use daemon_cluster::load::context::{JobSample, Sample};
 use daemon_cluster::load::stats;
 use daemon_node::node::registry::Phase;
@@ -100,9 +100,9 @@ fn add_disk(metrics: &mut Metrics, Disk { role, usage, .. }: &Disk) {
     }
 }
 
-fn add_job_counts(metrics: &mut Metrics, jobs: &[JobEntry]) {
-    let state = |job: &JobEntry| match job.state {
-        _ if job.service.restart_at_ms.is_some() => "restarting",
+fn add_job_counts(metrics: &mut Metrics, jobs: &[JobView]) {
+    let state = |job: &JobView| match job.state {
+        _ if job.restart_at_ms.is_some() => "restarting",
         JobState::Starting => "starting",
         JobState::Running => "running",
         JobState::Moving => "moving",
@@ -114,26 +114,26 @@ fn add_job_counts(metrics: &mut Metrics, jobs: &[JobEntry]) {
     }
 }
 
-fn add_service(metrics: &mut Metrics, job: &JobEntry) {
-    let (name, service) = ([("name", job.name.as_str())], &job.service);
+fn add_service(metrics: &mut Metrics, job: &JobView) {
+    let name = [("name", job.name.as_str())];
     let is_up = matches!(job.state, JobState::Running | JobState::Moving);
     metrics.add("job_up", "Whether the job runs.", &name, flag(is_up));
     metrics.add("job_start_time_seconds", "When the job's program started.", &name, job.created_ms as f64 / 1e3);
-    metrics.add("job_restarts_total", "Restarts by the job's restart policy.", &name, service.restarts.into());
-    let is_waiting = !is_up && service.start_error.is_some();
+    metrics.add("job_restarts_total", "Restarts by the job's restart policy.", &name, job.restarts.into());
+    let is_waiting = !is_up && job.start_error.is_some();
     metrics.add("job_waiting", "Whether the job waits after a failed attempt to start.", &name, flag(is_waiting));
-    let storage = &service.storage_health;
+    let storage = &job.storage_health;
     for (state, volumes) in [("full", &storage.full_volumes), ("failed", &storage.failed_volumes)] {
         let labels = [name[0], ("state", state)];
         metrics.add("job_volumes", "The job's volumes that are full or have failed.", &labels, volumes.len() as f64);
     }
-    if let Some(standby) = &service.standby {
+    if let Some(standby) = &job.standby {
         let age = standby.since_ms.map_or(f64::INFINITY, |ms| api::unix_ms().saturating_sub(ms) as f64 / 1e3);
         metrics.add("job_standby_age_seconds", "The age of the job's standby copy.", &name, age);
         let interval = standby.interval_ms as f64 / 1e3;
         metrics.add("job_standby_interval_seconds", "The time between its refreshes.", &name, interval);
     }
-    if let Some(health) = &service.health {
+    if let Some(health) = &job.health {
         for state in [HealthState::Starting, HealthState::Healthy, HealthState::Unhealthy] {
             let labels = [name[0], ("state", &state.to_string())];
             metrics.add(
@@ -146,9 +146,9 @@ fn add_service(metrics: &mut Metrics, job: &JobEntry) {
     }
 }
 
-fn add_failover(metrics: &mut Metrics, node: &Node, job: &JobEntry) {
-    let Some(run) = node.jobs.get(&job.id).filter(|_| !job.service.failover.is_manual()) else { return };
-    let is_ready = job.service.witness.is_some() && !run.is_failover_blocked.load(Ordering::Relaxed);
+fn add_failover(metrics: &mut Metrics, node: &Node, job: &JobView) {
+    let Some(run) = node.jobs.get(&job.id).filter(|_| !job.failover.is_manual()) else { return };
+    let is_ready = job.witness.is_some() && !run.is_failover_blocked.load(Ordering::Relaxed);
     let help = "Whether the job would fail over if its node went down.";
     metrics.add("job_failover_ready", help, &[("name", &job.name)], flag(is_ready));
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::added_containers::split_selector;
-use api::{ApiError, ErrorKind, Exit, HomeView, JobEntry, JobListing, JobState, JobView};
+use api::{ApiError, ErrorKind, Exit, HomeView, JobListing, JobState, JobView};
 use cluster_addr::records::{IN_FILE, LostJob};
 use cluster_addr::{JobId, JobRecord, NodeRecord};
 use lifecycle::{Custody, Intent, Operation, Request};
@@ -170,7 +170,7 @@ async fn find_idle(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError
     let census = Census::read(&node.store).await?;
     let all = Records::list(&node.store).await?;
     let mut entries: Vec<_> = all.iter().filter_map(entry_of).collect();
-    let located = |entries: &[JobEntry]| Vec::from_iter(entries.iter().map(from_entry));
+    let located = |entries: &[JobView]| Vec::from_iter(entries.iter().map(from_entry));
     if census.absent.is_empty()
         && let Some(found) = pick(&located(&entries), selector)?
     {
@@ -203,34 +203,34 @@ pub async fn without_node(store: &Store, job: &Located) -> Option<Records> {
 }
 
 /// A listing entry built from a job's records alone; `None` if no node is known to have had the job last.
-pub fn entry_of(records: &Records) -> Option<JobEntry> {
+pub fn entry_of(records: &Records) -> Option<JobView> {
     let job = records.job().filter(|_| records.custody() != Some(Custody::Missing))?;
-    let mut entry = JobEntry::from(records.lost().map_or_else(|| from_record_only(job), lost_view));
+    let mut entry = records.lost().map_or_else(|| from_record_only(job), lost_view);
     if let Some(manifest) = records.manifest() {
-        entry.service.restart_policy = manifest.restart_policy;
+        entry.restart_policy = manifest.restart_policy;
         if records.claim.is_none() && records.lost().is_none() {
-            let (view, ended) = (&mut entry.base, manifest.exit.as_ref());
-            (view.state, view.exit, view.finished_ms) =
+            let ended = manifest.exit.as_ref();
+            (entry.state, entry.exit, entry.finished_ms) =
                 (JobState::Exited, ended.map(|it| it.exit), ended.map(|it| it.finished_ms));
-            entry.service.stopped = manifest.version.intent == Intent::Stop;
+            entry.stopped = manifest.version.intent == Intent::Stop;
         }
     }
     Some(entry)
 }
 
 /// Leaves out the runs that a failover has replaced, unless `selector` is their ID: the name has passed to the new run.
-fn selectable(mut entries: Vec<JobEntry>, selector: &str) -> Vec<JobEntry> {
-    entries.retain(|entry| !entry.service.replaced || entry.id.starts_with(selector));
+fn selectable(mut entries: Vec<JobView>, selector: &str) -> Vec<JobView> {
+    entries.retain(|entry| !entry.replaced || entry.id.starts_with(selector));
     entries
 }
 
 /// The exited jobs, the latest first.
-fn exited(mut entries: Vec<JobEntry>) -> Vec<Located> {
+fn exited(mut entries: Vec<JobView>) -> Vec<Located> {
     entries.sort_by_key(|entry| std::cmp::Reverse(entry.created_ms));
     entries.iter().map(from_entry).filter(|job| job.ended).collect()
 }
 
-fn from_entry(job: &JobEntry) -> Located {
+fn from_entry(job: &JobView) -> Located {
     Located { id: job.id.clone(), name: job.name.clone(), node: job.node.clone(), ended: job.state == JobState::Exited }
 }
 
@@ -287,7 +287,7 @@ pub async fn current_node(node: &Arc<Node>, id: &str) -> Option<String> {
     match record {
         Ok(Some(record)) => Some(record.owner.node),
         // The job has exited; its last node has its log.
-        Ok(None) => query_all_nodes(node).await.0.into_iter().find(|view| view.id == id).map(|view| view.base.node),
+        Ok(None) => query_all_nodes(node).await.0.into_iter().find(|view| view.id == id).map(|view| view.node),
         Err(_) => None,
     }
 }
@@ -334,7 +334,7 @@ pub struct SilentNode {
 
 /// Queries all nodes for their running and exited jobs.
 #[boxed]
-pub async fn query_all_nodes(node: &Arc<Node>) -> (Vec<JobEntry>, Vec<SilentNode>) {
+pub async fn query_all_nodes(node: &Arc<Node>) -> (Vec<JobView>, Vec<SilentNode>) {
     let mut asked = JoinSet::new();
     let mut warnings = Vec::new();
     for member in node.members.all() {
@@ -374,10 +374,10 @@ pub async fn query_all_nodes(node: &Arc<Node>) -> (Vec<JobEntry>, Vec<SilentNode
 
 /// The jobs of this node.
 #[boxed]
-pub async fn local_views(jobs: &Registry) -> Vec<JobEntry> {
+pub async fn local_views(jobs: &Registry) -> Vec<JobView> {
     let mut asked = JoinSet::new();
     for job in jobs.all() {
-        asked.spawn(async move { job.entry().await });
+        asked.spawn(async move { job.view().await });
     }
     truncate::listing(asked.join_all().await.into_iter().flatten().collect())
 }
@@ -405,9 +405,9 @@ pub async fn list(node: &Arc<Node>, all: bool) -> JobListing {
     views.retain(|view| listed.insert(view.id.clone()));
     let mut jobs = views;
     let silent = records.iter().filter(|record| listed.insert(record.id.to_string()));
-    jobs.extend(silent.map(|record| JobEntry::from(from_record_only(record))));
+    jobs.extend(silent.map(from_record_only));
     for job in lost.iter().filter(|job| !listed.contains(&job.id)) {
-        if let Some(reason) = &job.service.start_error {
+        if let Some(reason) = &job.start_error {
             warnings.push(format!("job {} was lost with node {}, and can't fail over: {reason}", job.name, job.node));
         }
     }
@@ -442,20 +442,35 @@ pub fn from_record_only(record: &JobRecord) -> JobView {
         pid: None,
         shim_release: None,
         cut_off: false,
+        restart_policy: Default::default(),
+        restarts: 0,
+        last_exit: None,
+        restart_at_ms: None,
+        start_error: None,
+        stopped: false,
+        replaced: false,
+        health: None,
+        constraints: Default::default(),
+        storage_health: Default::default(),
+        tcp: None,
+        standby: None,
+        failover: Default::default(),
+        witness: None,
+        labels: Default::default(),
+        containers: Vec::new(),
     }
 }
 
 /// The jobs that were lost with their nodes; empty if the store is unreachable.
-async fn lost_views(store: &Store) -> Vec<JobEntry> {
+async fn lost_views(store: &Store) -> Vec<JobView> {
     let lost = match store.cluster() {
         Ok(cluster) => cluster.lost_jobs().await.unwrap_or_default(),
         Err(_) => Vec::new(),
     };
     let reasons = if lost.is_empty() { Vec::new() } else { leases::reasons(store).await };
-    let entry = |lost: &LostJob| {
-        let mut entry = JobEntry::from(lost_view(lost));
-        entry.service.start_error = reasons.iter().find(|(id, _)| *id == lost.job.id).map(|(_, it)| it.message.clone());
-        entry
+    let entry = |lost: &LostJob| JobView {
+        start_error: reasons.iter().find(|(id, _)| *id == lost.job.id).map(|(_, it)| it.message.clone()),
+        ..lost_view(lost)
     };
     lost.iter().map(entry).collect()
 }

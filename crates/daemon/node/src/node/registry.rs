@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use api::{
-    ApiError, ExitFile, JobDefinition, JobFile, JobSpec, JobStorage, ShimReport, StorageSnapshot, TransferReply,
+    ApiError, ExitFile, JobDefinition, JobFile, JobSpec, JobStorage, ShimStatus, StorageSnapshot, TransferReply,
 };
 use host::paths::{JobPaths, StatePaths};
 use lifecycle::Operation;
@@ -45,7 +45,7 @@ pub struct LocalJob {
     /// The version of the shim, once it was asked for.
     pub(super) shim_version: OnceLock<String>,
     /// The shim's latest report, while it sends every change.
-    pub report: Mutex<Option<ShimReport>>,
+    pub report: Mutex<Option<ShimStatus>>,
     /// The state of the job's storage when it was last examined.
     pub storage_health: Mutex<api::StorageHealth>,
     /// Whether the last check found that no node could replace the job.

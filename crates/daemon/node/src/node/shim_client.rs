@@ -14,7 +14,7 @@ use api::sockets::SocketDescription;
 use api::upgrade::{UpgradeOptions, UpgradeRequest, UpgradeStatus};
 use api::{
     ApiError, DepartureRequest, ErrorKind, FilePlan, JobNetwork, Lease, LeaseRequest, Limits, LinkQuality,
-    MigrationLimits, Prediction, Reply, ShimReport, ShimRequest, ShimStatus, Survey, frame,
+    MigrationLimits, Prediction, Reply, ShimRequest, ShimStatus, Survey, frame,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -49,13 +49,9 @@ pub(super) fn shim_version(status: &ShimStatus) -> &str {
 }
 
 impl ShimClient<'_> {
-    pub(crate) async fn report(&self) -> Response<ShimReport> {
-        self.request(&ShimRequest::Status).await
-    }
-
     #[boxed]
     pub async fn status(&self) -> Response<ShimStatus> {
-        Ok(self.report().await?.status)
+        self.request(&ShimRequest::Status).await
     }
 
     #[boxed]
@@ -172,10 +168,10 @@ impl ShimClient<'_> {
                 let reported = job.report.lock().clone();
                 let report = match reported {
                     Some(report) => Ok(report),
-                    None => self.report().await,
+                    None => self.status().await,
                 };
                 let Ok(report) = report else { return Ok(()) };
-                job.shim_version.get_or_init(|| shim_version(&report.status).to_owned())
+                job.shim_version.get_or_init(|| shim_version(&report).to_owned())
             }
         };
         if release::is_supported(version) {

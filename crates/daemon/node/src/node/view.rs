@@ -6,10 +6,7 @@
 use std::io;
 use std::time::Duration;
 
-use api::{
-    Connection, HealthState, JobEntry, JobState, JobView, ServiceStatus, ShimReport, ShimRequest, ShimState,
-    StorageHealth,
-};
+use api::{Connection, HealthState, JobState, JobView, ShimRequest, ShimState, ShimStatus, StorageHealth};
 use lifecycle::Intent;
 
 use super::events::Events;
@@ -39,33 +36,18 @@ impl LocalJob {
     /// The job as listings show it; `None` if it is not, or no longer, a job of this node.
     #[boxed]
     pub async fn view(&self) -> Option<JobView> {
-        Some(self.entry().await?.base)
-    }
-
-    /// As [`LocalJob::view`], with the status of the job as a service.
-    #[boxed]
-    pub async fn entry(&self) -> Option<JobEntry> {
         self.await_arrival().await;
         let JobStatus { phase, epoch } = self.status();
-        let mut service = ServiceStatus::default();
-        (service.constraints, service.tcp) = (self.constraints(), Some(self.tcp_engine()));
-        (service.storage_health, service.standby) = (self.storage_health(), self.standby().clone());
         let Status { state: job, description, restart_at_ms, start_error, has_exited, .. } =
             self.handle.status().clone();
-        (service.restart_policy, service.stopped) = (description.policy(), job.version.intent == Intent::Stop);
-        (service.restarts, service.last_exit) = (job.restarts, description.last_exit);
-        service.failover = description.definition.as_ref().map(|it| it.failover).unwrap_or_default();
-        service.containers = super::containers::statuses(self);
-        service.labels = description.definition.as_ref().map(|it| it.labels.clone()).unwrap_or_default();
-        service.witness = self.witness();
-        service.replaced = job.is_retired;
-        service.start_error = start_error.filter(|_| !job.is_retired).map(|error| error.message);
         let epoch = if has_exited { epoch.max(job.version.epoch) } else { epoch };
+        // The exit of the run that is about to be followed by another.
+        let last_run = match &phase {
+            Phase::Ended(ended) if restart_at_ms.is_some() || !has_exited => Some(ended.exit),
+            _ => None,
+        };
         let (state, moving_to, ended) = match phase {
-            Phase::Ended(ended) if restart_at_ms.is_some() || !has_exited => {
-                (service.restart_at_ms, service.last_exit) = (restart_at_ms, Some(ended.exit));
-                (JobState::Starting, None, None)
-            }
+            Phase::Ended(_) if last_run.is_some() => (JobState::Starting, None, None),
             Phase::Starting => (JobState::Starting, None, None),
             // The daemon checks the job and copies its files before the shim learns of a migration.
             Phase::Running => (JobState::Running, self.destination(), None),
@@ -79,22 +61,22 @@ impl LocalJob {
         let has_check = || description.definition.as_ref().is_some_and(|definition| definition.health.is_some());
         let mut report = match state == JobState::Running || state == JobState::Moving && has_check() {
             true => match self.known_report(epoch).filter(|_| state == JobState::Running) {
-                None => self.shim().report().await.ok(),
+                None => self.shim().status().await.ok(),
                 known => known,
             },
             false => None,
         };
-        service.health = report.as_mut().and_then(|report| report.health.take());
+        let health = report.as_mut().and_then(|report| report.health.take());
         let report = report.filter(|_| state == JobState::Running);
         let (state, moving_to) = match report.as_ref().is_some_and(|report| report.pages_at.is_some()) {
             true => (JobState::Moving, Some(self.file.node.name.clone())),
             false => (state, moving_to),
         };
-        let status = report.map(|report| report.status);
-        let release = status.as_ref().map(|status| shim_version(status).to_owned());
-        let (pid, home) = status.map_or((None, None), |status| (status.pid, status.home));
+        let release = report.as_ref().map(|status| shim_version(status).to_owned());
+        let (pid, home) = report.map_or((None, None), |status| (status.pid, status.home));
         let spec = &self.file.spec;
-        let view = JobView {
+        let definition = description.definition.as_ref();
+        Some(JobView {
             id: spec.id.clone(),
             name: spec.name.clone(),
             argv: self.current_file().spec.argv.clone(),
@@ -112,8 +94,23 @@ impl LocalJob {
             pid,
             cut_off: self.is_cut_off(),
             shim_release: release.filter(|release| release != release::VERSION),
-        };
-        Some(JobEntry::new(view, service))
+            restart_policy: description.policy(),
+            restarts: job.restarts,
+            last_exit: last_run.or(description.last_exit),
+            restart_at_ms: last_run.and(restart_at_ms),
+            start_error: start_error.filter(|_| !job.is_retired).map(|error| error.message),
+            stopped: job.version.intent == Intent::Stop,
+            replaced: job.is_retired,
+            health,
+            constraints: self.constraints(),
+            storage_health: self.storage_health(),
+            tcp: Some(self.tcp_engine()),
+            standby: self.standby().clone(),
+            failover: definition.map(|it| it.failover).unwrap_or_default(),
+            witness: self.witness(),
+            labels: definition.map(|it| it.labels.clone()).unwrap_or_default(),
+            containers: super::containers::statuses(self),
+        })
     }
 
     /// The problems of the job's storage, until it exits.
@@ -125,11 +122,10 @@ impl LocalJob {
     }
 
     /// The shim's latest report, unless it has fields that change without notice.
-    fn known_report(&self, epoch: u64) -> Option<ShimReport> {
+    fn known_report(&self, epoch: u64) -> Option<ShimStatus> {
         let report = self.report.lock().clone()?;
-        let is_steady =
-            report.status.state == ShimState::Running && report.status.home.is_none() && report.pages_at.is_none();
-        (is_steady && report.status.epoch == epoch && !self.is_busy()).then_some(report)
+        let is_steady = report.state == ShimState::Running && report.home.is_none() && report.pages_at.is_none();
+        (is_steady && report.epoch == epoch && !self.is_busy()).then_some(report)
     }
 }
 
@@ -138,7 +134,7 @@ impl LocalJob {
 #[boxed]
 pub async fn follow_reports(job: &LocalJob, events: &Events, is_launched: bool) -> ! {
     let mut known = is_launched.then_some(HealthState::Starting);
-    let mut on_report = |report: &ShimReport| {
+    let mut on_report = |report: &ShimStatus| {
         if let Some(health) = &report.health
             && known.replace(health.state).is_some_and(|before| before != health.state)
         {
@@ -159,11 +155,11 @@ pub async fn follow_reports(job: &LocalJob, events: &Events, is_launched: bool) 
 }
 
 /// Receives reports until the job's phase changes. Returns whether there were any.
-async fn receive_reports(job: &LocalJob, on_report: &mut impl FnMut(&ShimReport)) -> io::Result<bool> {
+async fn receive_reports(job: &LocalJob, on_report: &mut impl FnMut(&ShimStatus)) -> io::Result<bool> {
     let set = |report| std::mem::replace(&mut *job.report.lock(), report);
     let mut connection = Connection::connect(&job.paths.socket()).await?;
     connection.send(&ShimRequest::WatchStatus).await?;
-    while let Ok(Some(report)) = connection.receive::<ShimReport>().await {
+    while let Ok(Some(report)) = connection.receive::<ShimStatus>().await {
         on_report(&report);
         set(Some(report));
     }

@@ -7,9 +7,9 @@ use api::exec::{ExecReply, ExecRequest};
 use api::stats::ClusterStats;
 use api::upgrade::{UpgradeOptions, UpgradeStatus};
 use api::{
-    BalanceSetting, Bind, CopyView, Finding, HistoryQuery, ImageRef, JobDefinition, JobEntry, JobInspection,
-    JobStorage, JobView, LifecycleReport, LifecycleRequest, MigrationCheck, MigrationOptions, MigrationRecord,
-    NodeAddress, NodeBalance, Obstacle, Recovery, Reply, StorageSnapshot, StoreMigrationReport,
+    BalanceSetting, Bind, CopyView, Finding, HistoryQuery, ImageRef, JobDefinition, JobInspection, JobStorage, JobView,
+    LifecycleReport, LifecycleRequest, MigrationCheck, MigrationOptions, MigrationRecord, NodeAddress, NodeBalance,
+    Obstacle, Recovery, Reply, StorageSnapshot, StoreMigrationReport,
 };
 use balance::balancer::RoomRequest;
 use balance::gossip::wire::WireMessage;
@@ -111,8 +111,8 @@ requests!(enum PeerRequest in std::convert::identity {
     /// Starts a job. It gets the addresses in the record, which is that of a job that has exited.
     Run as "run_defined" (definition: Box<JobDefinition>, former: Option<JobRecord>) -> JobView,
     /// The running and exited jobs on that node.
-    LocalJobs -> Vec<JobEntry>,
-    Inspect { id: String } -> JobEntry<JobInspection>,
+    LocalJobs -> Vec<JobView>,
+    Inspect { id: String } -> JobInspection,
     /// Forwards an [`api::ShimRequest`] without parsing it.
     Ask { id: String, question: Value } -> Value,
     Kill { id: String, signal: i32 } -> (),

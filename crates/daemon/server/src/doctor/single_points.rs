@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{JobEntry, JobState, SinglePoint, unix_ms};
+use api::{JobState, JobView, SinglePoint, unix_ms};
 use daemon_node::node::{Node, locate};
 use daemon_node::store::backup_state::{BackupProblem, BackupState};
 use daemon_node::store::client::Backend;
@@ -84,7 +84,7 @@ async fn volumes(node: &Arc<Node>) -> Vec<SinglePoint> {
         return Vec::new();
     }
     let jobs = locate::list(node, true).await.jobs;
-    let (mut of_jobs, mut points) = (BTreeMap::<_, (&JobEntry, Vec<&str>)>::new(), Vec::new());
+    let (mut of_jobs, mut points) = (BTreeMap::<_, (&JobView, Vec<&str>)>::new(), Vec::new());
     // The volume of a forgotten node is lost already.
     for volume in volumes.iter().map(|stored| &stored.record).filter(|it| node.members.get(&it.node).is_some()) {
         let (name, holder) = (volume.name(), &volume.node);
@@ -99,8 +99,7 @@ async fn volumes(node: &Arc<Node>) -> Vec<SinglePoint> {
     }
     // Only a job that runs reports its standby copy.
     let mut protected = Vec::new();
-    for (job, _) in of_jobs.values().filter(|(job, _)| job.service.standby.is_none() && job.state != JobState::Running)
-    {
+    for (job, _) in of_jobs.values().filter(|(job, _)| job.standby.is_none() && job.state != JobState::Running) {
         if let Ok(id) = job.id.parse()
             && let Ok(Some(stored)) = StoredDefinition::read(&node.store, &id).await
             && stored.definition.standby.is_some()
@@ -109,10 +108,10 @@ async fn volumes(node: &Arc<Node>) -> Vec<SinglePoint> {
         }
     }
     of_jobs.retain(|_, (job, _)| !protected.contains(&job.id));
-    let of_job = |((name, holder), (job, volumes)): ((&String, &String), (&JobEntry, Vec<&str>))| {
+    let of_job = |((name, holder), (job, volumes)): ((&String, &String), (&JobView, Vec<&str>))| {
         let (noun, verb) = if volumes.len() == 1 { ("volume", "is") } else { ("volumes", "are") };
         let what = format!("{noun} {} of job {name} {verb} current only on node {holder}", volumes.join(", "));
-        let (what, remedy) = match &job.service.standby {
+        let (what, remedy) = match &job.standby {
             Some(standby) if standby.since_ms.is_some() => return None,
             Some(_) => (what + "; its standby has no copy yet", format!("this shows its state: migd inspect {name}")),
             // No node has such a job, so it can't be updated.

@@ -9,7 +9,7 @@ impl Daemon {
         while report.outcome.is_none() {
             let event = tokio::time::timeout(TIMEOUT, connection.receive::<DrainEvent>()).await.expect("in time");
             match event.unwrap().expect("an end") {
-                DrainEvent::Job(job) => match report.jobs.iter_mut().find(|known| known.id == job.id) {
+                DrainEvent::Job { job, .. } => match report.jobs.iter_mut().find(|known| known.id == job.id) {
                     Some(known) => *known = job,
                     None => report.jobs.push(job),
                 },
@@ -41,7 +41,7 @@ async fn a_drained_node_stays_empty_until_it_is_undrained() {
     let report = c.drain(DrainRequest { parallel: 2, ..drain_request("B") }).await.unwrap();
     assert_eq!(report.outcome, Some(DrainOutcome::Empty), "{report:?}");
     assert!(report.jobs.iter().all(|job| job.state == DrainState::Moved && job.downtime_us == Some(1)), "{report:?}");
-    let mut at: Vec<_> = a.jobs().await.jobs.into_iter().map(|job| job.base.node).collect();
+    let mut at: Vec<_> = a.jobs().await.jobs.into_iter().map(|job| job.node).collect();
     at.sort();
     assert_eq!(at, ["A", "A", "C", "C"]);
     assert_eq!(std::fs::read_dir(b.paths.jobs()).unwrap().count(), 0);

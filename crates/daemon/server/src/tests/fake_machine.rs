@@ -210,6 +210,9 @@ impl Shim {
         match request {
             ShimRequest::Status if self.file.spec.argv[0] == "reports late" => {
                 let status = api::ShimStatus {
+                    pages_at: None,
+                    health: None,
+                    has_notified: None,
                     id: self.file.spec.id.clone(),
                     state: api::ShimState::Running,
                     epoch: self.file.epoch,
@@ -306,19 +309,19 @@ impl Shim {
         let outcome = match stream.read_u64().await {
             Ok(won) => {
                 self.event.send_replace(ShimEvent::Moved { to: target.name.clone(), epoch: won });
-                MigrationOutcome::Moved(Box::new(
-                    MoveSummary {
-                        from: self.file.node.name.clone(),
-                        to: target.name,
-                        epoch: won,
-                        downtime_us: 1,
-                        total_us: 2,
-                        precopy_bytes: 0,
-                        freeze_bytes: 8,
-                        phases: Vec::new(),
-                    }
-                    .into(),
-                ))
+                MigrationOutcome::Moved(Box::new(MigrationSummary {
+                    from: self.file.node.name.clone(),
+                    to: target.name,
+                    epoch: won,
+                    downtime_us: 1,
+                    total_us: 2,
+                    precopy_bytes: 0,
+                    freeze_bytes: 8,
+                    phases: Vec::new(),
+                    throttled: None,
+                    predicted_downtime: None,
+                    post_copy: None,
+                }))
             }
             Err(error) => {
                 self.event.send_replace(ShimEvent::Running { epoch });

@@ -187,7 +187,7 @@ impl Daemon {
     }
 
     async fn job(&self, name: &str) -> Option<JobView> {
-        self.jobs().await.jobs.into_iter().map(|job| job.base).find(|job| job.name == name)
+        self.jobs().await.jobs.into_iter().find(|job| job.name == name)
     }
 
     async fn kill_job(&self, job: &str, signal: i32) -> Result<(), ClientError> {

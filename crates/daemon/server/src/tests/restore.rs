@@ -21,7 +21,7 @@ impl Daemon {
 
     async fn running(&self) -> Vec<(String, String)> {
         let jobs = self.jobs().await.jobs.into_iter().filter(|job| job.state == JobState::Running);
-        jobs.map(|job| (job.base.name, job.base.node)).collect()
+        jobs.map(|job| (job.name, job.node)).collect()
     }
 }
 

@@ -59,7 +59,7 @@ impl Users {
         let (entries, silent) = locate::query_all_nodes(node).await;
         for entry in entries {
             if is_absent(&entry.node) && jobs.iter().all(|user| user.job.id != entry.id) {
-                let (view, is_stopped) = (entry.base, entry.service.stopped);
+                let (is_stopped, view) = (entry.stopped, entry);
                 let job =
                     Located { ended: view.state == JobState::Exited, id: view.id, name: view.name, node: view.node };
                 jobs.push(User { job, is_stopped, records: None });

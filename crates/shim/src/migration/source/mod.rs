@@ -536,8 +536,7 @@ impl Driver {
             }
         };
         let sent = self.peer.sent_bytes();
-        let summary = self.stats.summary(&shared.file.node.name, &target.name, epoch, over, sent);
-        let mut summary = api::MigrationSummary::from(summary);
+        let mut summary = self.stats.summary(&shared.file.node.name, &target.name, epoch, over, sent);
         (summary.throttled, summary.predicted_downtime) =
             (self.precopy.throttled, Some(self.precopy.predicted.total()));
         let missed = explanation::missed_goal(&measured, self.limits.downtime_goal);

@@ -8,9 +8,7 @@ pub mod upgrade_shim;
 
 use std::sync::Arc;
 
-use api::{
-    ApiError, JobEntry, JobInspection, MigrationCheck, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle,
-};
+use api::{ApiError, JobInspection, MigrationCheck, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle};
 use daemon_cluster::network::gateway;
 use daemon_cluster::placement::search::means_best;
 use daemon_jobs::commands::query;
@@ -92,7 +90,7 @@ async fn find_targets<'a>(
     if job.ended {
         return Err(source::has_ended(&job.label()));
     }
-    let applicant = targets::applicant(&query::entry_of(&node.lifecycle, job).await?);
+    let applicant = targets::applicant(&query::inspect_located(&node.lifecycle, job).await?);
     Ok(Targets::new(node, job, applicant, options, None).await)
 }
 
@@ -106,11 +104,10 @@ fn or_no_target(found: Vec<Obstacle>) -> Vec<Obstacle> {
 /// # Errors
 /// As [`query::forward`].
 #[boxed]
-pub async fn inspect(node: &Arc<MigrationContext>, selector: &str) -> Result<JobEntry<JobInspection>, ApiError> {
+pub async fn inspect(node: &Arc<MigrationContext>, selector: &str) -> Result<JobInspection, ApiError> {
     let found = locate::find(node, selector).await?;
-    let entry = query::entry_of(&node.lifecycle, &found).await?;
-    let applicant = targets::applicant(&entry);
-    let JobEntry { base: mut inspection, service, .. } = entry;
+    let mut inspection = query::inspect_located(&node.lifecycle, &found).await?;
+    let applicant = targets::applicant(&inspection);
     if let Some(detail) = &mut inspection.detail {
         gateway::commands::add_details(node, &found.id, detail).await;
     }
@@ -127,5 +124,5 @@ pub async fn inspect(node: &Arc<MigrationContext>, selector: &str) -> Result<Job
             }
         }
     }
-    Ok(JobEntry::new(inspection, service))
+    Ok(inspection)
 }

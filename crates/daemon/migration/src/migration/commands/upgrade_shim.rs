@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind, JobView, MigrationEvent, MigrationOptions, MigrationOutcome, MoveSummary};
+use api::{ApiError, ErrorKind, JobView, MigrationEvent, MigrationOptions, MigrationOutcome, MigrationSummary};
 use daemon_cluster::placement::search::Search;
 use daemon_node::node::locate::{self, Located};
 use daemon_node::peer::protocol::placement::Applicant;
@@ -76,7 +76,7 @@ async fn renew(
         };
         let _ = events.send(match back {
             MigrationEvent::Done(MigrationOutcome::Moved(second)) => {
-                MigrationEvent::Done(MigrationOutcome::Moved(Box::new(sum(first.basic, second.basic).into())))
+                MigrationEvent::Done(MigrationOutcome::Moved(Box::new(sum(*first, *second))))
             }
             end => MigrationEvent::Failed(stranded(&job, &other, &node.name, &end)),
         });
@@ -100,8 +100,8 @@ async fn forward(
 }
 
 /// Combines the summaries of both migrations. The downtime is the longer of the two.
-fn sum(first: MoveSummary, second: MoveSummary) -> MoveSummary {
-    MoveSummary {
+fn sum(first: MigrationSummary, second: MigrationSummary) -> MigrationSummary {
+    MigrationSummary {
         from: first.from,
         downtime_us: first.downtime_us.max(second.downtime_us),
         total_us: first.total_us + second.total_us,

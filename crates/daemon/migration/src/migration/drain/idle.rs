@@ -125,7 +125,7 @@ async fn place(node: &Arc<MigrationContext>, item: &Item, from: &str, moves: boo
 }
 
 async fn applicant(node: &Arc<MigrationContext>, job: &Located) -> Result<Applicant, ApiError> {
-    let applicant = targets::applicant(&query::entry_of(&node.lifecycle, job).await?);
+    let applicant = targets::applicant(&query::inspect_located(&node.lifecycle, job).await?);
     if applicant.constraints.pin {
         let hint = format!("to let it move: migd update --unpin {}", job.name);
         return Err(ApiError::new(ErrorKind::Conflict, "the job is pinned").hint(hint));

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    ApiError, DrainJob, DrainObstacle, DrainOutcome, DrainProgress, DrainReport, DrainRequest, DrainState, ErrorKind,
+    ApiError, DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,
     Initiator, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle, StoreHealth, unix_ms,
 };
 use cluster_addr::{DrainMark, JobRecord};
@@ -71,10 +71,10 @@ struct Drain {
     name: String,
     options: MigrationOptions,
     deadline: Option<Instant>,
-    events: mpsc::UnboundedSender<DrainProgress>,
+    events: mpsc::UnboundedSender<DrainEvent>,
 }
 
-/// Marks a node, lists its jobs, and begins to migrate them. The event stream ends with [`DrainProgress::Done`]; there is
+/// Marks a node, lists its jobs, and begins to migrate them. The event stream ends with [`DrainEvent::Done`]; there is
 /// no stream if the report already has an outcome. When the receiver is dropped, migrations in progress continue and no
 /// others begin.
 ///
@@ -86,7 +86,7 @@ pub async fn begin(
     node: &Arc<MigrationContext>,
     request: DrainRequest,
     mut options: MigrationOptions,
-) -> Result<(DrainReport, Option<mpsc::UnboundedReceiver<DrainProgress>>), ApiError> {
+) -> Result<(DrainReport, Option<mpsc::UnboundedReceiver<DrainEvent>>), ApiError> {
     options.initiator = Initiator::Drain;
     let deadline = request.timeout_ms.map(|limit| Instant::now() + Duration::from_millis(limit));
     let name = request.node.clone().unwrap_or_else(|| node.name.clone());
@@ -154,7 +154,7 @@ pub async fn begin(
             () = drain.events.closed() => return tracing::info!(node = drain.name, "the client has disconnected; the drain stops"),
         };
         tracing::info!(node = drain.name, ?outcome, "the drain ended");
-        let _ = drain.events.send(DrainProgress::Done(outcome));
+        let _ = drain.events.send(DrainEvent::Done(outcome));
     });
     Ok((report, Some(receiver)))
 }
@@ -332,7 +332,7 @@ async fn examine(node: &Arc<MigrationContext>, record: &JobRecord) -> Listed {
         obstacles: Vec::new(),
     };
     let unknown = Applicant { name: record.name.clone(), ..Applicant::default() };
-    let applicant = match query::entry_of(&node.lifecycle, &located(&job, owner)).await {
+    let applicant = match query::inspect_located(&node.lifecycle, &located(&job, owner)).await {
         Ok(inspection) => targets::applicant(&inspection),
         Err(error) if error.kind == ErrorKind::Unavailable => {
             let obstacle =
@@ -430,13 +430,7 @@ impl Drain {
         if let Some(load) = load {
             return load.jobs_leaving > 0;
         }
-        for view in locate::query_all_nodes(&self.node)
-            .await
-            .0
-            .into_iter()
-            .map(|job| job.base)
-            .filter(api::JobView::is_in_post_copy)
-        {
+        for view in locate::query_all_nodes(&self.node).await.0.into_iter().filter(api::JobView::is_in_post_copy) {
             let job = Located { id: view.id, name: view.name, node: view.node, ended: false };
             let detail =
                 query::inspect_located(&self.node.lifecycle, &job).await.ok().and_then(|inspection| inspection.detail);
@@ -449,7 +443,7 @@ impl Drain {
 
     fn report(&self, job: &DrainJob) {
         // This fails if the client has disconnected, which ends the drain.
-        let _ = self.events.send(DrainProgress::Job { job: job.clone(), notes: Vec::new() });
+        let _ = self.events.send(DrainEvent::Job { job: job.clone(), notes: Vec::new() });
     }
 
     /// Whether the drain mark was removed in the meantime.
@@ -610,7 +604,7 @@ impl Drain {
                     if job.phase.as_ref() != Some(&phase) || !notes.is_empty() {
                         job.phase = Some(phase);
                         // The client may have disconnected.
-                        let _ = self.events.send(DrainProgress::Job { job: job.clone(), notes });
+                        let _ = self.events.send(DrainEvent::Job { job: job.clone(), notes });
                     }
                 }
                 MigrationEvent::Done(MigrationOutcome::Moved(summary)) => {

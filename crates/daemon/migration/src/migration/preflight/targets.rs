@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind, JobEntry, JobInspection, MigrationOptions, Obstacle};
+use api::{ApiError, ErrorKind, JobInspection, MigrationOptions, Obstacle};
 use balance::placement::{Demand, Violation};
 use daemon_cluster::placement::search::{Choice, Planned, Search};
 use daemon_jobs::commands::query::CPU_DEMAND;
@@ -15,18 +15,18 @@ use crate::migration::context::MigrationContext;
 use crate::migration::preflight;
 
 /// A running job as its node describes it.
-pub fn applicant(inspection: &JobEntry<JobInspection>) -> Applicant {
+pub fn applicant(inspection: &JobInspection) -> Applicant {
     let detail = inspection.detail.as_ref().unwrap_or(&serde_json::Value::Null);
     let cpu = serde_json::from_value(detail[CPU_DEMAND].clone()).unwrap_or_default();
     Applicant {
         name: inspection.job.name.clone(),
-        constraints: inspection.service.constraints.clone(),
+        constraints: inspection.job.constraints.clone(),
         demand: Demand::new(
             cpu,
             ["memory_bytes", "socket_memory_bytes"].iter().filter_map(|key| detail[key].as_u64()).sum(),
         ),
-        tcp: inspection.service.tcp.unwrap_or_default(),
-        standby: inspection.service.standby.as_ref().and_then(|standby| standby.node.clone()),
+        tcp: inspection.job.tcp.unwrap_or_default(),
+        standby: inspection.job.standby.as_ref().and_then(|standby| standby.node.clone()),
     }
 }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use api::{
     ApiError, Checker, DepartureRequest, ErrorKind, FilePlan, ImageRef, MigrationEvent, MigrationLimits,
-    MigrationOptions, MigrationOutcome, MigrationRecord, MovePhase, MoveSummary, NodeAddress, Obstacle, Rates,
+    MigrationOptions, MigrationOutcome, MigrationRecord, MigrationSummary, MovePhase, NodeAddress, Obstacle, Rates,
     SocketPlacement,
 };
 use cluster_addr::JobId;
@@ -537,7 +537,7 @@ fn file_progress(round: u32, bytes: u64, total: u64, elapsed: Duration) -> Migra
 
 /// Adds the daemon's part to a shim's summary. `total` is the duration of the whole migration, and `sent` the file
 /// bytes sent before and during the pause.
-fn add_files(summary: &mut MoveSummary, total: Duration, sent: Option<[u64; 2]>) {
+fn add_files(summary: &mut MigrationSummary, total: Duration, sent: Option<[u64; 2]>) {
     let total_us = u64::try_from(total.as_micros()).unwrap_or(u64::MAX).max(summary.total_us);
     let (name, [before, paused]) = sent.map_or(("check", [0; 2]), |sent| ("copy files", sent));
     summary

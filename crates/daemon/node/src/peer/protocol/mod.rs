@@ -422,6 +422,22 @@ mod tests {
             pid: Some(7),
             shim_release: None,
             cut_off: false,
+            restart_policy: Default::default(),
+            restarts: 0,
+            last_exit: None,
+            restart_at_ms: None,
+            start_error: None,
+            stopped: false,
+            replaced: false,
+            health: None,
+            constraints: Default::default(),
+            storage_health: Default::default(),
+            tcp: None,
+            standby: None,
+            failover: Default::default(),
+            witness: None,
+            labels: Default::default(),
+            containers: Vec::new(),
         };
         let inspection = JobInspection { job, spec: None, detail: Some(serde_json::json!({"sockets": [1, null]})) };
         assert_eq!(round_trip(&inspection).await, inspection);

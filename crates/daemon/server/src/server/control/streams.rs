@@ -81,7 +81,7 @@ async fn describe(node: &Arc<Node>, found: &Located) -> Result<JobView, ApiError
     } else {
         let owner = node.members.find(&found.node).await?;
         let asked = node.peers.request(owner.peer, peer::request::Inspect { id: found.id.clone() }).await;
-        asked.map(|inspection| inspection.base.job).map_err(ApiError::from)
+        asked.map(|inspection| inspection.job).map_err(ApiError::from)
     };
     match (view, known) {
         (Ok(view), _) => Ok(view),
