@@ -73,7 +73,7 @@ pub use jobs::definition::JobDefinition;
 pub use jobs::lifecycle::{
     ConstraintUpdate, JobUpdate, Lifecycle, LifecycleRequest, Recovery, Relabeling, RestartPolicy, StopOptions,
 };
-pub use jobs::mounts::{Alias, Bind, MountRequest, TmpfsOptions};
+pub use jobs::mounts::{Alias, Bind, TmpfsOptions};
 pub use jobs::standby::{Failover, Standby, StandbyChoice, StandbyStatus, StandbyUpdate};
 pub use jobs::status::{
     DaemonStatus, JobInspection, JobListing, JobState, JobView, LifecycleReport, NodeList, NodeRoute, NodeView,
@@ -90,34 +90,30 @@ pub use migration::limits::{MigrationLimits, RequestedLimits};
 pub use migration::locks::{LockExposure, LockMode, LockedFile};
 pub use migration::summary::{MigrationSummary, MovePhase, PostCopySummary};
 pub use migration::{
-    Channel, Checker, DepartureRequest, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions,
-    MigrationOutcome, Obstacle, Survey, Usage, are_transient,
+    Channel, Checker, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions, MigrationOutcome,
+    Obstacle, Survey, Usage, are_transient,
 };
 pub use net::host_names::{ExtraHost, HostName};
 pub use net::net_threads::{NetThreadStatus, NetThreads};
 pub use net::network::{
     AllowRule, ConnectionCounts, GatewayConnections, GatewayView, JobNetwork, NetworkRules, PublishedPort,
 };
-pub use net::network_policy::{NetworkPolicy, PolicyRequest, PolicyRule, PortRange};
+pub use net::network_policy::{NetworkPolicy, PolicyRule, PortRange};
 pub use net::tcp_engine::TcpEngine;
 pub use net::transport::Transport;
 pub use net::virtual_services::{ServicePort, ServiceTable};
-pub use process::health::{HealthCheck, HealthOptions, HealthReport, HealthRequest, HealthState, HttpTarget, Probe};
+pub use process::health::{HealthCheck, HealthOptions, HealthReport, HealthState, HttpTarget, Probe};
 pub use process::isolation::{Capabilities, HIDDEN_VALUE, Isolation, User};
 pub use process::job::{Exit, ExitFile, HomeView, JobFile, JobSpec, NodeAddress, SocketPlacement, unix_ms};
 pub use process::kernel_settings::{Sysctl, Ulimit};
-pub use process::lease::{Lease, LeaseRequest};
-pub use process::pause::PauseRequest;
+pub use process::lease::Lease;
 pub use process::run_request::RunRequest;
 pub use process::seccomp::Seccomp;
 pub use process::signal::parse_signal;
 pub use process::streams::{AttachEvent, AttachInput, CaptureEvent, FirstReader, Output, ReaderId};
 pub use requests::client::{Client, ClientError};
-pub use requests::encoding::AnyShimRequest;
 pub use requests::request::{DaemonRequest, Request};
 pub use requests::responses::{JobOwner, JobResponse, ResolvedMove, StoreMigrationReport, TransferReply};
-pub use requests::shim::{
-    EnvironmentFile, LogRequest, OpenFile, ShimEvent, ShimRequest, ShimState, ShimStatus, shim_listener,
-};
+pub use requests::shim::{EnvironmentFile, ShimEvent, ShimRequest, ShimState, ShimStatus, shim_listener};
 pub use wire::connection::{Connection, Receiver, Sender};
 pub use wire::reply::{ApiError, ErrorKind, Reply};

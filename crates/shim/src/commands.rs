@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel as queue};
 
 use api::{
-    ApiError, FilePlan, LinkQuality, MigrationEvent, MigrationLimits, NodeAddress, Prediction, ShimRequest,
-    SocketPlacement, Survey,
+    ApiError, FilePlan, LinkQuality, MigrationEvent, MigrationLimits, NodeAddress, Prediction, SocketPlacement, Survey,
 };
 use identity::LinkEnd;
 use netplane::{NetError, PacketStream, PeerNode};
@@ -71,7 +70,7 @@ pub struct UpgradeStart {
 pub struct Pause {
     /// The longest pause.
     pub timeout: std::time::Duration,
-    /// Receives the two replies of [`api::PauseRequest::Pause`].
+    /// Receives the two replies of [`api::ShimRequest::Pause`].
     pub replies: mpsc::UnboundedSender<Result<(), ApiError>>,
     /// Ends the pause.
     pub resumed: Receiver<()>,
@@ -93,13 +92,21 @@ impl CancelFlag {
     }
 }
 
+/// The [`api::ShimRequest`]s of these names, which only the main thread can answer.
+#[derive(Debug, Clone, Copy)]
+pub enum Query {
+    Inspect,
+    Sockets,
+    Connections,
+    Network,
+}
+
 /// A request for the main thread.
 #[derive(Debug)]
 pub enum Command {
     /// Respond to a query about the job (see [`super::queries`]).
     Query {
-        /// The query.
-        query: ShimRequest,
+        query: Query,
         /// Receives the response.
         reply: oneshot::Sender<Result<serde_json::Value, ApiError>>,
     },

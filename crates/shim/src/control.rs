@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use api::added_containers::ContainerRequest;
 use api::{
-    AnyShimRequest, ApiError, CaptureEvent, Connection, DepartureRequest, ErrorKind, FilePlan, MigrationEvent,
-    MigrationLimits, NodeAddress, Reply, ShimEvent, ShimRequest, ShimState, ShimStatus, SocketPlacement,
+    ApiError, CaptureEvent, Channel, Connection, ErrorKind, FilePlan, MigrationEvent, MigrationLimits, NodeAddress,
+    Reply, ShimEvent, ShimRequest, ShimState, ShimStatus, SocketPlacement, Survey,
 };
 use identity::{Fingerprint, LinkEnd, LinkKey};
 use lifecycle::containers::Member;
@@ -21,7 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 
 use super::attachment::Attachment;
-use super::commands::{CancelFlag, Command, CommandSender, Departure};
+use super::commands::{CancelFlag, Command, CommandSender, Departure, Query};
 use super::migration::liveness;
 use super::{Shared, has_left, is_final};
 
@@ -126,53 +125,11 @@ async fn serve(
 impl Server {
     async fn handle(self, mut connection: Connection) -> io::Result<()> {
         let Some(body) = connection.receive_body().await? else { return Ok(()) };
-        let (request, keys, nodes) = match AnyShimRequest::decode(&body)? {
-            AnyShimRequest::Departure(request) => return self.handle_departure(connection, request).await,
-            AnyShimRequest::Exec(request) => {
-                return super::exec::serve::handle(&self.shared, &self.commands, connection, None, request).await;
-            }
-            AnyShimRequest::Container(ContainerRequest::ExecInContainer(name, request)) => {
-                return super::exec::serve::handle(&self.shared, &self.commands, connection, Some(name), *request)
-                    .await;
-            }
-            AnyShimRequest::Health(request) => return super::health::activity::serve(connection, request).await,
-            AnyShimRequest::Lease(request) => {
-                return connection.send(&Reply::from(self.shared.lease.handle(request))).await;
-            }
-            AnyShimRequest::Pause(request) => {
-                return super::pause::serve(&self.shared, &self.commands, connection, request).await;
-            }
-            AnyShimRequest::Policy(api::PolicyRequest::SetNetworkPolicy(policy)) => {
-                let command = |reply| Command::SetPolicy(policy, reply);
-                return connection.send(&Reply::from(self.request_main(command).await)).await;
-            }
-            AnyShimRequest::Usage(api::stats::UsageRequest::SocketMemory) => {
-                return connection.send(&Reply::from(self.request_main(Command::SocketMemory).await)).await;
-            }
-            AnyShimRequest::Log(api::LogRequest::Notice(line)) => {
-                self.shared.stdio.borrow().iter().for_each(|stdio| stdio.append_notice(&line));
-                return connection.send(&Reply::Ok(())).await;
-            }
-            AnyShimRequest::Mount(api::MountRequest::Rebind) => {
-                return connection.send(&Reply::from(self.request_main(Command::Rebind).await)).await;
-            }
-            AnyShimRequest::Container(ContainerRequest::Container { name, action }) => {
-                let command = |reply| Command::Container(Member::new(name.as_deref()), action, reply);
-                return connection.send(&Reply::from(self.request_main(command).await)).await;
-            }
-            AnyShimRequest::Container(ContainerRequest::AttachContainer { name, from_offset, follow, input }) => {
-                return self.attach(connection, Some(Member::new(name.as_deref())), from_offset, follow, input).await;
-            }
-            AnyShimRequest::Upgrade(request) => {
-                let response = super::upgrade::requests::serve(&self.shared, &self.commands, request).await;
-                return connection.send(&Reply::from(response)).await;
-            }
-            AnyShimRequest::Forward(request) => {
-                return self.shared.services.forward(connection, &self.shared.file.spec.name, request).await;
-            }
-            AnyShimRequest::General(ShimRequest::Encrypted { keys, nodes, request }) => (*request, keys, nodes),
-            AnyShimRequest::General(request) => (request, Vec::new(), Vec::new()),
+        let (request, keys, nodes) = match ShimRequest::decode(&body)? {
+            ShimRequest::Encrypted { keys, nodes, request } => (*request, keys, nodes),
+            request => (request, Vec::new(), Vec::new()),
         };
+        let (shared, commands) = (&self.shared, &self.commands);
         let (mut keys, mut nodes) = (keys.into_iter(), nodes.into_iter());
         let mut link = || self.link(&mut connection, keys.next().flatten(), nodes.next().flatten());
         match request {
@@ -201,33 +158,6 @@ impl Server {
                 self.attach(connection, None, from_offset, follow, input).await
             }
             ShimRequest::Watch => self.watch(connection).await,
-            ShimRequest::MoveOut { target, epoch, sockets } => {
-                let stream = link();
-                self.move_out(
-                    connection,
-                    (target, epoch, sockets),
-                    FilePlan::default(),
-                    MigrationLimits::default(),
-                    stream,
-                )
-                .await
-            }
-            ShimRequest::MoveOutWithFiles { target, epoch, files } => {
-                let plan = FilePlan {
-                    copied: files.into_iter().map(|path| std::path::PathBuf::from(path).into()).collect(),
-                    has_last_round: true,
-                    ..Default::default()
-                };
-                let stream = link();
-                self.move_out(
-                    connection,
-                    (target, epoch, SocketPlacement::Along),
-                    plan,
-                    MigrationLimits::default(),
-                    stream,
-                )
-                .await
-            }
             ShimRequest::Line { from, epoch } => {
                 let response = self.relay(PeerNode { node: from, epoch }, link()).await;
                 connection.send(&Reply::from(response)).await
@@ -252,52 +182,91 @@ impl Server {
                 };
                 connection.send(&Reply::from(response)).await
             }
-            query => {
-                let response = self.request(query).await;
+            ShimRequest::Inspect => {
+                let response = match shared.status().state {
+                    ShimState::Moving { to } => Ok(serde_json::json!({ "moving_to": to })),
+                    _ => self.request_main(|reply| Command::Query { query: Query::Inspect, reply }).await,
+                };
                 connection.send(&Reply::from(response)).await
             }
-        }
-    }
-
-    async fn handle_departure(self, mut connection: Connection, request: DepartureRequest) -> io::Result<()> {
-        match request {
-            DepartureRequest::Survey(plan) => {
+            ShimRequest::Sockets => self.query(connection, Query::Sockets).await,
+            ShimRequest::Connections => self.query(connection, Query::Connections).await,
+            ShimRequest::Network => self.query(connection, Query::Network).await,
+            ShimRequest::SocketMemory => self.pass_on(connection, Command::SocketMemory).await,
+            ShimRequest::IsBusy => super::health::activity::serve(connection).await,
+            ShimRequest::Survey(plan) => {
                 let survey = self.request_main(|reply| Command::Survey { plan, reply }).await;
-                let survey = survey.map(|mut survey| {
-                    survey.applies_limits = true;
-                    survey
-                });
-                connection.send(&Reply::from(survey)).await
+                connection.send(&Reply::from(survey.map(|survey| Survey { applies_limits: true, ..survey }))).await
             }
-            DepartureRequest::Depart { target, epoch, sockets, plan, link: (key, node), limits } => {
+            ShimRequest::Depart { target, epoch, sockets, plan, link: (key, node), limits } => {
                 let stream = self.link(&mut connection, key, node);
                 self.move_out(connection, (target, epoch, sockets), *plan, *limits, stream).await
             }
-            DepartureRequest::Predict { link, limits } => {
-                let prediction = self.request_main(|reply| Command::Predict { link, limits, reply }).await;
-                connection.send(&Reply::from(prediction)).await
+            ShimRequest::Predict { link, limits } => {
+                self.pass_on(connection, |reply| Command::Predict { link, limits, reply }).await
             }
-            DepartureRequest::CancelDeparture => {
+            ShimRequest::CancelDeparture => {
                 self.cancel.lock().set();
                 connection.send(&Reply::Ok(())).await
             }
-            DepartureRequest::Channel { from, channel, link: (key, node) } => {
-                let socket = connection.take_descriptor().ok_or(io::ErrorKind::InvalidInput)?;
-                if !self.shared.channels.admits(&from) {
-                    let message = format!("job {} is not migrating to or from node {from}", self.shared.file.spec.name);
-                    return connection.send(&Reply::<()>::Error(ApiError::new(ErrorKind::Conflict, message))).await;
-                }
-                connection.send(&Reply::Ok(())).await?;
-                // The daemon still has to respond on the socket.
-                connection.receive::<()>().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-                rustix::io::ioctl_fionbio(&socket, false)?;
-                if let Some(node) = node {
-                    self.shared.peers.note(node, socket.as_fd());
-                }
-                self.shared.channels.add(channel, LinkEnd::new(socket, key));
-                Ok(())
+            ShimRequest::Channel { from, channel, link } => self.add_channel(connection, &from, channel, link).await,
+            ShimRequest::BeginUpgrade(options) => {
+                connection.send(&Reply::from(super::upgrade::requests::begin(shared, commands, *options).await)).await
             }
+            ShimRequest::FollowUpgrade(seen) => {
+                connection.send(&Reply::from(super::upgrade::requests::follow(shared, &seen).await)).await
+            }
+            ShimRequest::Container { name, action } => {
+                self.pass_on(connection, |reply| Command::Container(Member::new(name.as_deref()), action, reply)).await
+            }
+            ShimRequest::AttachContainer { name, from_offset, follow, input } => {
+                self.attach(connection, Some(Member::new(name.as_deref())), from_offset, follow, input).await
+            }
+            ShimRequest::Exec(exec) => super::exec::serve::handle(shared, commands, connection, None, exec).await,
+            ShimRequest::ExecInContainer(name, request) => {
+                let ShimRequest::Exec(exec) = *request else { return Err(io::ErrorKind::InvalidData.into()) };
+                super::exec::serve::handle(shared, commands, connection, Some(name), exec).await
+            }
+            ShimRequest::PortForward { port } => {
+                shared.services.forward(connection, &shared.file.spec.name, port).await
+            }
+            ShimRequest::Pause { timeout_ms } => super::pause::serve(shared, commands, connection, timeout_ms).await,
+            ShimRequest::GetLease => connection.send(&Reply::Ok(shared.lease.get())).await,
+            ShimRequest::SetLease(lease) => connection.send(&Reply::from(shared.lease.set(lease))).await,
+            ShimRequest::Rebind => self.pass_on(connection, Command::Rebind).await,
+            ShimRequest::SetNetworkPolicy(policy) => {
+                self.pass_on(connection, |reply| Command::SetPolicy(policy, reply)).await
+            }
+            ShimRequest::Notice(line) => {
+                shared.stdio.borrow().iter().for_each(|stdio| stdio.append_notice(&line));
+                connection.send(&Reply::Ok(())).await
+            }
+            // One within another.
+            ShimRequest::Encrypted { .. } => Err(io::ErrorKind::InvalidData.into()),
         }
+    }
+
+    async fn add_channel(
+        &self,
+        mut connection: Connection,
+        from: &str,
+        channel: Channel,
+        (key, node): (Option<LinkKey>, Option<Fingerprint>),
+    ) -> io::Result<()> {
+        let socket = connection.take_descriptor().ok_or(io::ErrorKind::InvalidInput)?;
+        if !self.shared.channels.admits(from) {
+            let message = format!("job {} is not migrating to or from node {from}", self.shared.file.spec.name);
+            return connection.send(&Reply::<()>::Error(ApiError::new(ErrorKind::Conflict, message))).await;
+        }
+        connection.send(&Reply::Ok(())).await?;
+        // The daemon still has to respond on the socket.
+        connection.receive::<()>().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        rustix::io::ioctl_fionbio(&socket, false)?;
+        if let Some(node) = node {
+            self.shared.peers.note(node, socket.as_fd());
+        }
+        self.shared.channels.add(channel, LinkEnd::new(socket, key));
+        Ok(())
     }
 
     /// Takes the next socket that was passed with the request (SCM_RIGHTS), and registers it for the peer `node`.
@@ -342,11 +311,17 @@ impl Server {
         self.forward(events, connection).await
     }
 
-    async fn request(&self, query: ShimRequest) -> Result<serde_json::Value, ApiError> {
-        match (self.shared.status().state, &query) {
-            (ShimState::Moving { to }, ShimRequest::Inspect) => Ok(serde_json::json!({ "moving_to": to })),
-            _ => self.request_main(|reply| Command::Query { query, reply }).await,
-        }
+    async fn query(&self, connection: Connection, query: Query) -> io::Result<()> {
+        self.pass_on(connection, |reply| Command::Query { query, reply }).await
+    }
+
+    /// Has the main thread serve a request, and sends its response to the client.
+    async fn pass_on<T: serde::Serialize>(
+        &self,
+        mut connection: Connection,
+        command: impl FnOnce(oneshot::Sender<Result<T, ApiError>>) -> Command,
+    ) -> io::Result<()> {
+        connection.send(&Reply::from(self.request_main(command).await)).await
     }
 
     /// Sends a request to the main thread. Fails during a migration, when that thread is busy.

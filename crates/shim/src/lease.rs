@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
-use api::{ApiError, ErrorKind, Lease, LeaseRequest};
+use api::{ApiError, ErrorKind, Lease};
 use nix::libc::{CLOCK_BOOTTIME, SIGKILL};
 use nix::sys::signal::{Signal, kill};
 use parking_lot::{Mutex, MutexGuard};
@@ -67,22 +67,24 @@ impl Enforcer {
         drop(lock(&self.0));
     }
 
-    pub fn handle(&self, request: LeaseRequest) -> Result<Lease, ApiError> {
+    pub fn get(&self) -> Lease {
+        lock(&self.0).lease.clone()
+    }
+
+    /// Replaces the lease unless it is a later one, and returns the one that applies.
+    pub fn set(&self, lease: Lease) -> Result<Lease, ApiError> {
         let mut state = lock(&self.0);
-        match request {
-            LeaseRequest::SetLease(_) if state.has_left => {
-                return Err(ApiError::new(ErrorKind::Conflict, "the job no longer runs on this node"));
+        if state.has_left {
+            return Err(ApiError::new(ErrorKind::Conflict, "the job no longer runs on this node"));
+        }
+        if lease.issued_ns >= state.lease.issued_ns {
+            if lease.until_ms.is_some() && !state.has_thread {
+                let shared = Arc::clone(&self.0);
+                let spawned = thread::Builder::new().name("lease".into()).spawn(move || enforce(&shared));
+                state.has_thread = spawned.map(|_| true).map_err(ApiError::internal)?;
             }
-            LeaseRequest::SetLease(lease) if lease.issued_ns >= state.lease.issued_ns => {
-                if lease.until_ms.is_some() && !state.has_thread {
-                    let shared = Arc::clone(&self.0);
-                    let spawned = thread::Builder::new().name("lease".into()).spawn(move || enforce(&shared));
-                    state.has_thread = spawned.map(|_| true).map_err(ApiError::internal)?;
-                }
-                state.set_timer(lease.until_ms).map_err(ApiError::internal)?;
-                state.lease = lease;
-            }
-            _ => {}
+            state.set_timer(lease.until_ms).map_err(ApiError::internal)?;
+            state.lease = lease;
         }
         Ok(state.lease.clone())
     }

@@ -52,7 +52,7 @@ pub fn limit(shared: &Shared, sandbox: &Sandbox) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// See [`api::MountRequest::Rebind`]. With `idle`, it concerns only that container, which has no processes.
+/// See [`api::ShimRequest::Rebind`]. With `idle`, it concerns only that container, which has no processes.
 pub fn rebind(shared: &Shared, sandbox: &Sandbox, idle: Option<&Member>) -> Result<(), ApiError> {
     let file = StorageFile::read(&shared.paths).map_err(ApiError::internal)?;
     let (name, node) = (&shared.file.spec.name, &shared.file.node.name);

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use api::{ApiError, Connection, ErrorKind, PauseRequest, Reply, ShimState};
+use api::{ApiError, Connection, ErrorKind, Reply, ShimState};
 use checkpoint::{Pauser, Sandbox};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc::unbounded_channel;
@@ -43,9 +43,8 @@ pub async fn serve(
     shared: &Shared,
     commands: &CommandSender,
     mut connection: Connection,
-    request: PauseRequest,
+    timeout_ms: u64,
 ) -> io::Result<()> {
-    let PauseRequest::Pause { timeout_ms } = request;
     let ((replies, mut replied), (resume, resumed)) = (unbounded_channel(), mpsc::channel());
     let pause = Pause { timeout: Duration::from_millis(timeout_ms), replies, resumed };
     if shared.status().state == ShimState::Running {

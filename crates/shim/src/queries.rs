@@ -1,35 +1,22 @@
-//! Responds to queries about a running job. To add a query, add a variant to [`ShimRequest`] and handle it here.
+//! Responds to queries about a running job.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use api::sockets::SocketDescription;
-use api::{ApiError, ErrorKind, OpenFile, ShimRequest, StorageFile};
-use checkpoint::Usage;
+use api::{ApiError, StorageFile};
 
+use super::commands::Query;
 use super::job::Job;
 use super::obstacles;
 
-/// Returns the response, in the form that [`ShimRequest`] documents.
-///
-/// # Errors
-/// The request isn't a query.
-pub fn handle(job: &Job, query: &ShimRequest) -> Result<serde_json::Value, ApiError> {
+/// Returns the response, in the form that [`api::ShimRequest`] documents.
+pub fn handle(job: &Job, query: Query) -> Result<serde_json::Value, ApiError> {
     match query {
-        ShimRequest::Inspect => Ok(describe(job)),
-        ShimRequest::OpenFiles => {
-            let held = job.inspect_processes().and_then(|source| source.held_files());
-            let open = held.map_err(ApiError::internal)?.into_iter().filter_map(|file| {
-                let is_log = matches!(file.usage, Usage::Append { .. });
-                let path = file.path.into_os_string().into_string().ok()?;
-                (is_log || matches!(file.usage, Usage::Read | Usage::Write)).then_some(OpenFile { path, is_log })
-            });
-            host::json::to_value(open.collect::<BTreeSet<_>>()).map_err(ApiError::internal)
-        }
-        ShimRequest::Sockets => host::json::to_value(sockets(job)).map_err(ApiError::internal),
-        ShimRequest::Connections => Ok(job.plane.connections().into()),
-        ShimRequest::Network => host::json::to_value(job.plane.network()).map_err(ApiError::internal),
-        _ => Err(ApiError::new(ErrorKind::Invalid, format!("{query:?} is not a query about a job"))),
+        Query::Inspect => Ok(describe(job)),
+        Query::Sockets => host::json::to_value(sockets(job)).map_err(ApiError::internal),
+        Query::Connections => Ok(job.plane.connections().into()),
+        Query::Network => host::json::to_value(job.plane.network()).map_err(ApiError::internal),
     }
 }
 

@@ -76,7 +76,7 @@ impl Job {
                 match command {
                     Command::Query { query, reply } => {
                         // The client may have disconnected.
-                        let _ = reply.send(queries::handle(&self, &query));
+                        let _ = reply.send(queries::handle(&self, query));
                     }
                     Command::RepairLinks { announce } => {
                         self.plane.set_gateways(self.shared.gateways());

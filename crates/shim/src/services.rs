@@ -9,7 +9,6 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
 
-use api::port_forward::ForwardRequest;
 use api::{ApiError, Connection, ErrorKind, Reply};
 use dns::{Resolver, Transport, ZoneFile};
 use host::paths::StatePaths;
@@ -63,8 +62,8 @@ impl Services {
     }
 
     /// Handles a request for a forwarded connection to the job with this name.
-    pub async fn forward(&self, mut connection: Connection, job: &str, request: ForwardRequest) -> io::Result<()> {
-        let ForwardRequest::PortForward { port: Some(port) } = request else {
+    pub async fn forward(&self, mut connection: Connection, job: &str, port: Option<u16>) -> io::Result<()> {
+        let Some(port) = port else {
             return connection.send(&Reply::Ok(())).await;
         };
         let connected = tokio::select! {

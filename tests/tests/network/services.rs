@@ -163,7 +163,7 @@ fn a_policy_that_only_the_shim_has_got_is_reverted_by_the_next_daemon() {
     let directory = fixture.lab.control("A").with_file_name(format!("jobs/{id}"));
     fixture.lab.kill_daemon("A").unwrap();
     std::fs::File::create(directory.join("unsaved-policy")).unwrap();
-    let closing = api::PolicyRequest::SetNetworkPolicy(NetworkPolicy::new(Some(Vec::new()), None));
+    let closing = api::ShimRequest::SetNetworkPolicy(NetworkPolicy::new(Some(Vec::new()), None));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(api::Client::new(directory.join("shim.sock")).request_with::<_, ()>(&closing)).unwrap();
     let is_open = |fixture: &Fixture| connect(fixture, "client2", server, Duration::from_millis(200)).is_ok();

@@ -68,32 +68,6 @@ pub enum ContainerAction {
     Remove,
 }
 
-/// A request to a shim. `name` is that of an added container, or `None` for the first.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ContainerRequest {
-    /// Carries out the shim's part of an action. The job's files describe the container. Reply: `()`.
-    Container {
-        /// The container.
-        name: Option<String>,
-        /// The action.
-        action: ContainerAction,
-    },
-    /// As [`crate::ShimRequest::Attach`], until the container exits.
-    AttachContainer {
-        /// The container.
-        name: Option<String>,
-        /// Where to start in its output.
-        from_offset: u64,
-        /// Whether to wait for more output.
-        follow: bool,
-        /// Whether input frames will be sent.
-        input: bool,
-    },
-    /// A command in the added container with this name, or a request about its terminal.
-    ExecInContainer(String, Box<crate::process::exec::ShimExecRequest>),
-}
-
 /// The state of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -154,14 +154,6 @@ impl fmt::Display for TmpfsOptions {
     }
 }
 
-/// A request to a shim.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum MountRequest {
-    /// Mounts each [`Bind`] again whose source in `storage.json` is no longer what the job sees. Reply: `()`.
-    Rebind,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -36,14 +36,6 @@ impl NodeStats {
     }
 }
 
-/// A request to a shim. An older shim responds by closing the connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum UsageRequest {
-    /// See [`JobStats::socket_memory_bytes`]. Reply: `u64`.
-    SocketMemory,
-}
-
 /// The load of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -20,16 +20,6 @@ pub const NOTIFY_SOCKET: &str = "@migd/notify";
 /// The file in a job's directory with the change whose version has clients, until the daemon has stored it.
 const CHANGE_FILE: &str = "upgrade.json";
 
-/// A request to a shim, as the first frame on a connection to `shim.sock`. An older shim closes the connection.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum UpgradeRequest {
-    /// Begins an upgrade. Reply: [`UpgradeStatus`]. After an error the job is unchanged.
-    BeginUpgrade(Box<UpgradeOptions>),
-    /// Waits up to a second for the latest upgrade's status to differ from this one. Reply: [`UpgradeStatus`].
-    FollowUpgrade(Box<UpgradeStatus>),
-}
-
 /// The differences between a job's new version and its old one.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -12,13 +12,12 @@ use std::fmt;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use identity::{Fingerprint, LinkKey};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::migration::figures::{LinkQuality, Prediction, Rates};
-use crate::migration::limits::{MigrationLimits, RequestedLimits};
+use crate::migration::figures::{Prediction, Rates};
+use crate::migration::limits::RequestedLimits;
 use crate::migration::summary::MigrationSummary;
-use crate::process::job::{NodeAddress, SocketPlacement};
+use crate::process::job::SocketPlacement;
 use crate::wire::base64_bytes;
 use crate::wire::reply::ApiError;
 
@@ -359,51 +358,6 @@ pub enum Channel {
     Bulk,
     /// Post-copy page requests and their responses.
     Pages,
-}
-
-/// Requests to a shim about its job's migration. An older shim responds by closing the connection.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum DepartureRequest {
-    /// Describes the running job. Only the plan's `covered` and `close_sockets` are used. Reply: [`Survey`].
-    Survey(FilePlan),
-    /// As [`crate::ShimRequest::MoveOut`], with a plan. Once the job is paused, the shim sends
-    /// [`crate::request::LastFiles`] if the plan has a last round, and [`crate::request::LateFiles`] for
-    /// files that the plan lacks.
-    Depart {
-        /// The target.
-        target: NodeAddress,
-        /// The epoch at which this node owns the job.
-        epoch: u64,
-        /// Whether the job's sockets migrate with it.
-        sockets: SocketPlacement,
-        /// The plan.
-        plan: Box<FilePlan>,
-        /// The connection's encryption key, and the fingerprint of the peer node.
-        link: (Option<LinkKey>, Option<Fingerprint>),
-        /// The limits. The timeout is the time that is left.
-        #[serde(default)]
-        limits: Box<MigrationLimits>,
-    },
-    /// Samples the running job for about a second, and predicts its migration without files. Reply: [`Prediction`].
-    Predict {
-        /// The connection to the target.
-        link: LinkQuality,
-        /// The limits.
-        limits: MigrationLimits,
-    },
-    /// Asks the shim to abort its outgoing migration, if there is one and it still can. Reply: `()`, at once.
-    CancelDeparture,
-    /// Passes one file descriptor: an additional connection from the other shim of the migration. Reply: `()`. The shim
-    /// uses the connection only after the daemon has sent another `()`.
-    Channel {
-        /// The other shim's node.
-        from: String,
-        /// The connection's purpose.
-        channel: Channel,
-        /// As in [`DepartureRequest::Depart`].
-        link: (Option<LinkKey>, Option<Fingerprint>),
-    },
 }
 
 /// A shim's description of its running job.

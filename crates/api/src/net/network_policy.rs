@@ -35,14 +35,6 @@ pub struct PolicyRule {
 /// Ports of one protocol.
 pub type PortRange = (Transport, RangeInclusive<u16>);
 
-/// A request to a shim about its job's policy.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum PolicyRequest {
-    /// Replaces the policy. Reply, once it applies: `()`.
-    SetNetworkPolicy(NetworkPolicy),
-}
-
 impl NetworkPolicy {
     /// Creates a policy from its fields.
     pub fn new(ingress: Option<Vec<PolicyRule>>, egress: Option<Vec<PolicyRule>>) -> NetworkPolicy {

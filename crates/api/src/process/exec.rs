@@ -116,19 +116,14 @@ pub struct ExecReply {
     pub input_bytes: u64,
 }
 
-/// A request to a shim, as the first frame on a connection to `shim.sock`. An older shim closes the connection.
+/// An [`ExecRequest`] as the daemon passes it to a shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ShimExecRequest {
-    /// Reply: [`ExecReply`]. [`crate::ErrorKind::Unavailable`] means that the job is migrating or has left the node.
-    Exec {
-        /// The client's request.
-        request: ExecRequest,
-        /// The resolved [`ExecCommand::user`].
-        user: Option<User>,
-        /// Whether daemons relay the stream. Its end then doesn't show that the client has exited.
-        is_relayed: bool,
-    },
+pub struct ShimExec {
+    pub request: ExecRequest,
+    /// The resolved [`ExecCommand::user`].
+    pub user: Option<User>,
+    /// Whether daemons relay the stream. Its end then doesn't show that the client has exited.
+    pub is_relayed: bool,
 }
 
 /// A frame from the shim.

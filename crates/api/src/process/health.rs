@@ -159,15 +159,6 @@ pub struct HealthReport {
     pub checked_ms: Option<u64>,
 }
 
-/// A request to a shim, as the first frame on a connection to `shim.sock`, or in [`crate::request::Ask`]. An
-/// older shim closes the connection.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum HealthRequest {
-    /// Reports whether a thread of the job is runnable or waits for a disk. Reply: `bool`.
-    IsBusy,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,13 +13,3 @@ pub struct Lease {
     /// The daemon's own state, which the next daemon needs to renew the lease. The shim doesn't parse it.
     pub state: String,
 }
-
-/// A request to a shim. The reply is the [`Lease`] that the shim enforces from then on.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum LeaseRequest {
-    /// Changes nothing.
-    GetLease,
-    /// Replaces the lease. This is refused while the job runs on another node.
-    SetLease(Lease),
-}

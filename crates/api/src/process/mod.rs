@@ -6,7 +6,6 @@ pub(crate) mod isolation;
 pub(crate) mod job;
 pub(crate) mod kernel_settings;
 pub(crate) mod lease;
-pub(crate) mod pause;
 pub mod readiness;
 pub(crate) mod run_request;
 pub(crate) mod seccomp;

@@ -8,15 +8,7 @@ use std::{fs, io};
 use host::paths::JobPaths;
 use serde_json::Value;
 
-use crate::jobs::mounts::MountRequest;
-use crate::jobs::upgrade::UpgradeRequest;
-use crate::migration::DepartureRequest;
-use crate::process::exec::ShimExecRequest;
-use crate::process::health::HealthRequest;
 use crate::process::job::JobFile;
-use crate::process::lease::LeaseRequest;
-use crate::process::pause::PauseRequest;
-use crate::requests::port_forward::ForwardRequest;
 use crate::requests::previous_forms;
 use crate::requests::request::{DaemonRequest, WIRE_NAMES};
 use crate::requests::shim::ShimRequest;
@@ -82,56 +74,10 @@ impl JobFile {
     }
 }
 
-/// The first frame on a connection to a shim.
-pub enum AnyShimRequest {
-    /// A request about the job.
-    General(ShimRequest),
-    /// A request about a migration to another node.
-    Departure(DepartureRequest),
-    /// A request about the job's health.
-    Health(HealthRequest),
-    /// A request for a connection to the job's loopback.
-    Forward(ForwardRequest),
-    /// A request about an additional command.
-    Exec(ShimExecRequest),
-    /// A request about a new version of the job.
-    Upgrade(UpgradeRequest),
-    /// A request about the job's lease.
-    Lease(LeaseRequest),
-    /// A request to pause the job.
-    Pause(PauseRequest),
-    /// A request about the job's mounts.
-    Mount(MountRequest),
-    /// A request for a measurement.
-    Usage(crate::jobs::stats::UsageRequest),
-    /// A request about one of the job's containers.
-    Container(crate::jobs::added_containers::ContainerRequest),
-    /// A request about the job's network policy.
-    Policy(crate::PolicyRequest),
-    /// A request about the job's log.
-    Log(crate::LogRequest),
-}
-
-impl AnyShimRequest {
-    /// Decodes the body of a frame, which holds the inner request without a tag.
-    ///
-    /// # Errors
-    /// [`io::ErrorKind::InvalidData`] if it is none of the requests.
+impl ShimRequest {
+    /// Decodes the body of a frame.
     pub fn decode(body: &[u8]) -> io::Result<Self> {
-        (frame::decode(body).map(Self::General))
-            .or_else(|_| frame::decode(body).map(Self::Departure))
-            .or_else(|_| frame::decode(body).map(Self::Health))
-            .or_else(|_| frame::decode(body).map(Self::Forward))
-            .or_else(|_| frame::decode(body).map(Self::Exec))
-            .or_else(|_| frame::decode(body).map(Self::Upgrade))
-            .or_else(|_| frame::decode(body).map(Self::Lease))
-            .or_else(|_| frame::decode(body).map(Self::Pause))
-            .or_else(|_| frame::decode(body).map(Self::Mount))
-            .or_else(|_| frame::decode(body).map(Self::Container))
-            .or_else(|_| frame::decode(body).map(Self::Policy))
-            .or_else(|_| frame::decode(body).map(Self::Usage))
-            .or_else(|_| frame::decode(body).map(Self::Log))
-            .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "unknown or malformed request"))
+        frame::decode(body)
     }
 }
 

@@ -6,7 +6,6 @@
 
 use std::io;
 
-use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -29,18 +28,6 @@ pub fn header(length: usize) -> [u8; HEADER_LEN] {
 /// The number of data bytes after a header; `None` if it exceeds [`CHUNK_MAX`].
 pub fn length(header: [u8; HEADER_LEN]) -> Option<usize> {
     usize::try_from(u32::from_be_bytes(header)).ok().filter(|length| *length <= CHUNK_MAX)
-}
-
-/// A request to a shim, as the first frame on a connection to `shim.sock`. An older shim closes the connection.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ForwardRequest {
-    /// Connects to a port of the job. Reply: `()`, with the socket. [`crate::ErrorKind::Unavailable`] means that the job
-    /// is paused or has left the node.
-    PortForward {
-        /// The TCP port. Without one, the shim only confirms that it supports the request, and passes no socket.
-        port: Option<u16>,
-    },
 }
 
 /// Forwards one connection.

@@ -14,17 +14,17 @@ use std::os::fd::{AsFd, OwnedFd};
 use identity::{Fingerprint, LinkKey};
 use serde::{Deserialize, Serialize};
 
+use crate::jobs::added_containers::ContainerAction;
+use crate::jobs::upgrade::{UpgradeOptions, UpgradeStatus};
+use crate::migration::figures::LinkQuality;
+use crate::migration::limits::MigrationLimits;
+use crate::migration::{Channel, FilePlan};
+use crate::net::network_policy::NetworkPolicy;
+use crate::process::exec::ShimExec;
 use crate::process::health::HealthReport;
 use crate::process::job::{Exit, HomeView, NodeAddress, SocketPlacement};
+use crate::process::lease::Lease;
 use crate::wire::reply::ApiError;
-
-/// A request about a job's log. Shims before release 0.5 close the connection.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum LogRequest {
-    /// Adds a line from migd to the job's standard error. Reply: `()`.
-    Notice(String),
-}
 
 /// A request to a shim: the first frame on each connection to `shim.sock`. Each variant names the type in its
 /// [`Reply`](crate::Reply).
@@ -83,30 +83,6 @@ pub enum ShimRequest {
     /// of the launch (`Running` or `Failed`). For an incoming job it is `Receiving`, followed by `Running` after the
     /// commit. If the connection closes without a final event, the shim has died.
     Watch,
-    /// Migrates the job to another node. Passes one file descriptor: the connection to the target's shim, which the
-    /// target's daemon has just accepted. The shim responds with [`crate::MigrationEvent`]s. Closing the request's
-    /// connection doesn't abort the migration.
-    MoveOut {
-        /// The target.
-        target: NodeAddress,
-        /// The epoch at which this node owns the job.
-        epoch: u64,
-        /// Whether the job's sockets migrate with it.
-        #[serde(default)]
-        sockets: SocketPlacement,
-    },
-    /// Like [`ShimRequest::MoveOut`], for a job whose files are copied too. Once the job is paused, the shim sends
-    /// [`crate::request::LastFiles`].
-    MoveOutWithFiles {
-        /// The target.
-        target: NodeAddress,
-        /// The epoch at which this node owns the job.
-        epoch: u64,
-        /// The files and directory trees that are copied, and so need not exist on the target yet.
-        files: Vec<String>,
-    },
-    /// Lists the job's open files, except programs and libraries. Reply: `Vec<OpenFile>`.
-    OpenFiles,
     /// Passes one file descriptor: the relay connection from the shim on a migration's target. This node is, or is
     /// about to become, the job's home node (docs/internals/network.md). Reply: `()` if this shim expects the
     /// connection.
@@ -122,8 +98,7 @@ pub enum ShimRequest {
         /// The source.
         source: NodeAddress,
     },
-    /// Wraps a request that passes connections, and adds a key for each. An older shim rejects this variant, and so
-    /// never sends the data unencrypted.
+    /// Wraps a request that passes connections, and adds a key for each.
     Encrypted {
         /// The keys, in the order of the file descriptors; `None` for an unencrypted connection.
         keys: Vec<Option<LinkKey>>,
@@ -141,6 +116,87 @@ pub enum ShimRequest {
     /// Terminates the shim of an incoming job that isn't committed, because the source disappeared before the migration
     /// began. Reply: `()`, or an error if the job already runs on this node.
     Cancel,
+    /// Describes the running job. Only the plan's `covered` and `close_sockets` are used. Reply: [`crate::Survey`].
+    Survey(FilePlan),
+    /// Migrates the job. Passes the connection to the target's shim, which the target's daemon has just accepted. The
+    /// shim responds with [`crate::MigrationEvent`]s, and closing the request's connection doesn't abort the migration.
+    ///
+    /// Once the job is paused, the shim sends
+    /// [`crate::request::LastFiles`] if the plan has a last round, and [`crate::request::LateFiles`] for
+    /// files that the plan lacks.
+    Depart {
+        target: NodeAddress,
+        /// The epoch at which this node owns the job.
+        epoch: u64,
+        /// Whether the job's sockets migrate with it.
+        sockets: SocketPlacement,
+        plan: Box<FilePlan>,
+        /// The connection's encryption key, and the fingerprint of the peer node.
+        link: (Option<LinkKey>, Option<Fingerprint>),
+        /// The limits. The timeout is the time that is left.
+        #[serde(default)]
+        limits: Box<MigrationLimits>,
+    },
+    /// Samples the running job for about a second, and predicts its migration without files. Reply: [`crate::Prediction`].
+    Predict {
+        /// The connection to the target.
+        link: LinkQuality,
+        limits: MigrationLimits,
+    },
+    /// Asks the shim to abort its outgoing migration, if there is one and it still can. Reply: `()`, at once.
+    CancelDeparture,
+    /// Passes one file descriptor: an additional connection from the other shim of the migration. Reply: `()`. The shim
+    /// uses the connection only after the daemon has sent another `()`.
+    Channel {
+        /// The other shim's node.
+        from: String,
+        /// The connection's purpose.
+        channel: Channel,
+        /// As in [`ShimRequest::Depart`].
+        link: (Option<LinkKey>, Option<Fingerprint>),
+    },
+    /// Begins an upgrade. Reply: [`UpgradeStatus`]. After an error the job is unchanged.
+    BeginUpgrade(Box<UpgradeOptions>),
+    /// Waits up to a second for the latest upgrade's status to differ from this one. Reply: [`UpgradeStatus`].
+    FollowUpgrade(Box<UpgradeStatus>),
+    /// Carries out the shim's part of an action. `name` is that of an added container, or `None` for the first. The job's
+    /// files describe the container. Reply: `()`.
+    Container { name: Option<String>, action: ContainerAction },
+    /// As [`crate::ShimRequest::Attach`], until the container exits.
+    AttachContainer {
+        name: Option<String>,
+        /// Where to start in its output.
+        from_offset: u64,
+        /// Whether to wait for more output.
+        follow: bool,
+        /// Whether input frames will be sent.
+        input: bool,
+    },
+    /// As [`ShimRequest::Exec`], in the added container with this name. The request is an `Exec`.
+    ExecInContainer(String, Box<ShimRequest>),
+    /// Reply: [`crate::exec::ExecReply`]. [`crate::ErrorKind::Unavailable`] means that the job is migrating or has left
+    /// the node.
+    Exec(ShimExec),
+    /// Connects to a TCP port of the job. Reply: `()`, with the socket. Without a port, the shim passes no socket.
+    /// [`crate::ErrorKind::Unavailable`] means that the job is paused or has left the node.
+    PortForward { port: Option<u16> },
+    /// Stops all threads of the job, and replies `()`. The job resumes when the client sends `()` or disconnects, or
+    /// after the timeout. A second reply is an error unless the job was still paused when `()` arrived.
+    Pause { timeout_ms: u64 },
+    /// Reply: the [`Lease`] that the shim enforces.
+    GetLease,
+    /// Replaces the lease, and replies as [`ShimRequest::GetLease`]. It is refused while the job runs on another node.
+    SetLease(Lease),
+    /// Mounts each [`crate::Bind`] again whose source in `storage.json` is no longer what the job sees. Reply: `()`.
+    Rebind,
+    /// Replaces the job's network policy. Reply, once it applies: `()`.
+    SetNetworkPolicy(NetworkPolicy),
+    /// Reports whether a thread of the job is runnable or waits for a disk. Reply: `bool`.
+    IsBusy,
+    /// See [`crate::stats::JobStats::socket_memory_bytes`]. Reply: `u64`.
+    SocketMemory,
+    /// Adds a line from migd to the job's standard error. Reply: `()`.
+    Notice(String),
 }
 
 impl ShimRequest {
@@ -148,15 +204,6 @@ impl ShimRequest {
     pub fn encrypted(self, keys: Vec<Option<LinkKey>>, nodes: Vec<Option<Fingerprint>>) -> Self {
         if keys.iter().any(Option::is_some) { Self::Encrypted { keys, nodes, request: Box::new(self) } } else { self }
     }
-}
-
-/// A file that a job has open.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct OpenFile {
-    /// Its path.
-    pub path: String,
-    /// The job only appends to it.
-    pub is_log: bool,
 }
 
 /// A job as its shim sees it.

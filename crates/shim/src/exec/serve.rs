@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::exec::{ExecEvent, ExecInput, ExecReply, ExecRequest, ShimExecRequest};
+use api::exec::{ExecEvent, ExecInput, ExecReply, ExecRequest, ShimExec};
 use api::{ApiError, Connection, ErrorKind, Reply, ShimState, User};
 use tokio::net::UnixStream;
 use tokio::sync::oneshot;
@@ -24,9 +24,8 @@ pub async fn handle(
     commands: &CommandSender,
     mut connection: Connection,
     container: Option<String>,
-    request: ShimExecRequest,
+    ShimExec { request, user, is_relayed }: ShimExec,
 ) -> io::Result<()> {
-    let ShimExecRequest::Exec { request, user, is_relayed } = request;
     let (ours, theirs) = UnixStream::pair()?;
     let opened = tokio::select! {
         opened = open(shared, commands, request, container, user) => opened,

@@ -2,11 +2,10 @@
 
 use std::{fs, io};
 
-use api::{Connection, HealthRequest, Reply};
+use api::{Connection, Reply};
 
 /// Handles a request.
-pub async fn serve(mut connection: Connection, request: HealthRequest) -> io::Result<()> {
-    let HealthRequest::IsBusy = request;
+pub async fn serve(mut connection: Connection) -> io::Result<()> {
     connection.send(&Reply::Ok(tokio::task::spawn_blocking(is_busy).await?)).await
 }
 

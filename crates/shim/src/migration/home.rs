@@ -10,11 +10,11 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::{ApiError, ErrorKind, MigrationEvent, NodeAddress, ShimEvent, ShimRequest, ShimState};
+use api::{ApiError, ErrorKind, MigrationEvent, NodeAddress, ShimEvent, ShimState};
 use netplane::{HomeState, NetPlane, PeerNode, SharedHomeState};
 use node_net::links::Links;
 
-use crate::commands::{Command, Commands};
+use crate::commands::{Command, Commands, Query};
 use crate::job::{Job, Leftovers, linger, wait_for};
 use crate::migration::{self, LocalHome};
 use crate::{Shared, daemon};
@@ -116,11 +116,11 @@ impl Home {
             }
             while let Some(command) = queue.take() {
                 match command {
-                    Command::Query { query: ShimRequest::Inspect, reply } => {
+                    Command::Query { query: Query::Inspect, reply } => {
                         // The client may have disconnected.
                         let _ = reply.send(Ok(self.describe()));
                     }
-                    Command::Query { query: ShimRequest::Network, reply } => {
+                    Command::Query { query: Query::Network, reply } => {
                         let _ = reply.send(host::json::to_value(self.plane.network()).map_err(ApiError::internal));
                     }
                     Command::RepairLinks { announce } => {

@@ -12,8 +12,8 @@ use crate::cli::shared::{failure, output};
 use api::readiness::Signs;
 use api::sockets::SocketDescription;
 use api::{
-    AttachEvent, Client, ClientError, Exit, HealthReport, HealthRequest, HealthState, JobState, JobView, ShimRequest,
-    ShimStatus, request,
+    AttachEvent, Client, ClientError, Exit, HealthReport, HealthState, JobState, JobView, ShimRequest, ShimStatus,
+    request,
 };
 
 /// The bounds of the interval between polls. Within them it is the time waited so far, divided by [`POLL_DIVISOR`].
@@ -160,7 +160,7 @@ impl Watch<'_> {
     async fn is_settled(&self, age: Duration) -> bool {
         let Some(sockets) = self.ask::<Vec<SocketDescription>>(ShimRequest::Sockets).await else { return false };
         let listens = sockets.iter().any(|socket| socket.state == "LISTEN");
-        let is_idle = async || !self.ask(HealthRequest::IsBusy).await.unwrap_or(false);
+        let is_idle = async || !self.ask(ShimRequest::IsBusy).await.unwrap_or(false);
         match (listens, age >= SETTLE_TIME) {
             (false, false) => false,
             (true, true) => true,

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use api::upgrade::{UpgradeBegun, UpgradeOptions, UpgradeRequest, UpgradeStage, UpgradeStatus};
-use api::{ApiError, AttachEvent, Client, ClientError, ErrorKind, LifecycleRequest, StopOptions, request};
+use api::upgrade::{UpgradeBegun, UpgradeOptions, UpgradeStage, UpgradeStatus};
+use api::{ApiError, AttachEvent, Client, ClientError, ErrorKind, LifecycleRequest, ShimRequest, StopOptions, request};
 use serde::Serialize;
 
 use crate::cli::Target;
@@ -200,7 +200,7 @@ async fn restart_one(client: &Client, job: &str, timing: &Timing) -> anyhow::Res
 }
 
 async fn next_status(client: &Client, report: &Report) -> anyhow::Result<UpgradeStatus> {
-    let question = host::json::to_value(UpgradeRequest::FollowUpgrade(Box::new(report.status.clone())))?;
+    let question = host::json::to_value(ShimRequest::FollowUpgrade(Box::new(report.status.clone())))?;
     let response = client.call(&request::Ask::new(report.id.clone(), question)).await?;
     Ok(serde_json::from_value(response.answer)?)
 }

@@ -1,6 +1,7 @@
 //! Several containers in one job.
 
-use api::added_containers::{ContainerAction, ContainerRequest};
+use api::ShimRequest;
+use api::added_containers::ContainerAction;
 use serde_json::{Value, json};
 use tests::cli::{assert_says, expect};
 use tests::wait::wait_until;
@@ -218,7 +219,7 @@ fn one_starts_again_after_its_daemon_was_killed() {
     migd(&fixture, "stop pod/side", &[]);
     let id = json(&fixture, "A", "ps pod")[0]["id"].as_str().unwrap().to_owned();
     let shim = api::Client::new(fixture.lab.control("A").with_file_name(format!("jobs/{id}/shim.sock")));
-    let removal = ContainerRequest::Container { name: Some("side".into()), action: ContainerAction::Remove };
+    let removal = ShimRequest::Container { name: Some("side".into()), action: ContainerAction::Remove };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(shim.request_with::<_, ()>(&removal)).unwrap();
     run(&fixture, "other", "", IDLE);

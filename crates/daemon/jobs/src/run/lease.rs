@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, Exit, Lease, LeaseRequest};
+use api::{ApiError, Exit, Lease};
 use daemon_node::ids;
 use daemon_node::node::handle::Status;
 use daemon_node::node::registry::{LocalJob, Phase};
@@ -90,7 +90,7 @@ impl Keeper {
 
     /// Takes over the last daemon's terms. If that fails, the job gets no witness.
     async fn recover(&self) -> bool {
-        let Ok(lease) = self.job.shim().lease(LeaseRequest::GetLease).await else { return false };
+        let Ok(lease) = self.job.shim().lease().await else { return false };
         lease.state.is_empty() || serde_json::from_str(&lease.state).map(|holder| *self.holder() = holder).is_ok()
     }
 
@@ -127,7 +127,7 @@ impl Keeper {
             (lease.until_ms, lease.issued_ns) = (holder.deadline_ms(), clock_ns(CLOCK_BOOTTIME));
             lease.state = serde_json::to_string(&*holder).map_err(ApiError::internal)?;
         }
-        self.job.shim().lease(LeaseRequest::SetLease(lease)).await.map(drop)
+        self.job.shim().set_lease(lease).await.map(drop)
     }
 
     /// Returns once the job has neither automatic failover nor a deadline.

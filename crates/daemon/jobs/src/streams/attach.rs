@@ -12,7 +12,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::added_containers::{ContainerRequest, split_selector};
+use api::added_containers::split_selector;
 use api::{ApiError, AttachEvent, AttachInput, Connection, ErrorKind, Output, Reply, ShimRequest, Stream};
 use daemon_node::node::containers::Part;
 use daemon_node::node::registry::{LocalJob, Phase};
@@ -146,7 +146,7 @@ async fn from_shim(part @ Part { job, container }: &Part, request: &Request, nex
     let Ok(mut connection) = Connection::connect(&job.paths.socket()).await else { return false };
     let name = part.added().map(str::to_owned);
     let sent = match container {
-        Some(_) => connection.send(&ContainerRequest::AttachContainer { name, from_offset, follow, input }).await,
+        Some(_) => connection.send(&ShimRequest::AttachContainer { name, from_offset, follow, input }).await,
         None => connection.send(&ShimRequest::Attach { from_offset, follow, input }).await,
     };
     if sent.is_err() {

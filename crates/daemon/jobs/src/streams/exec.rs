@@ -9,9 +9,9 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::added_containers::{ContainerRequest, split_selector};
-use api::exec::{ExecInput, ExecReply, ExecRequest, ShimExecRequest};
-use api::{ApiError, Connection, ErrorKind, Reply, User, frame};
+use api::added_containers::split_selector;
+use api::exec::{ExecInput, ExecReply, ExecRequest, ShimExec};
+use api::{ApiError, Connection, ErrorKind, Reply, ShimRequest, User, frame};
 use cluster_addr::records::IN_FILE;
 use daemon_node::node::containers::{Part, qualify};
 use daemon_node::node::locate::{self, Located};
@@ -154,9 +154,9 @@ async fn open_here(
         return Err(ApiError::new(ErrorKind::Unavailable, absent(name)));
     };
     let exchange = async {
-        let request = ShimExecRequest::Exec { request: resolved, user, is_relayed };
+        let request = ShimRequest::Exec(ShimExec { request: resolved, user, is_relayed });
         match part.added() {
-            Some(name) => shim.send(&ContainerRequest::ExecInContainer(name.to_owned(), Box::new(request))).await?,
+            Some(name) => shim.send(&ShimRequest::ExecInContainer(name.to_owned(), Box::new(request))).await?,
             None => shim.send(&request).await?,
         }
         io::Result::Ok((shim.receive::<Reply<ExecReply>>().await?, shim.take_descriptor()))

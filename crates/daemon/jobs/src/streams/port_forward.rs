@@ -8,8 +8,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::port_forward::{CHUNK_MAX, ForwardRequest};
-use api::{ApiError, Connection, ErrorKind, Reply};
+use api::port_forward::CHUNK_MAX;
+use api::{ApiError, Connection, ErrorKind, Reply, ShimRequest};
 use cluster_addr::records::IN_FILE;
 use daemon_node::node::Node;
 use daemon_node::node::locate::{self, Located};
@@ -114,7 +114,7 @@ async fn connect_here(node: &Node, id: &str, port: Option<u16>) -> Result<Option
     job.shim().require_supported().await?;
     let exchange = async {
         let mut shim = Connection::connect(&job.paths.socket()).await?;
-        shim.send(&ForwardRequest::PortForward { port }).await?;
+        shim.send(&ShimRequest::PortForward { port }).await?;
         io::Result::Ok((shim.receive::<Reply<()>>().await?, shim.take_descriptor()))
     };
     match timeout(CONNECT_TIMEOUT, exchange).await {

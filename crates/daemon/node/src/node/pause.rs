@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use api::{ApiError, Connection, ErrorKind, PauseRequest, Reply};
+use api::{ApiError, Connection, ErrorKind, Reply, ShimRequest};
 
 use super::registry::LocalJob;
 use super::shim_client::SHIM_TIMEOUT;
@@ -31,7 +31,7 @@ impl LocalJob {
         }
         self.shim().require_supported().await?;
         let mut connection = Connection::connect(&self.paths.socket()).await.map_err(|error| failed(&error))?;
-        let request = PauseRequest::Pause { timeout_ms: PAUSE_MAX.as_secs() * 1000 };
+        let request = ShimRequest::Pause { timeout_ms: PAUSE_MAX.as_secs() * 1000 };
         confirm(&mut connection, &request).await.map_err(|error| failed(&error))?;
         let result = work.await;
         confirm(&mut connection, &()).await.map_err(|error| failed(&error))?;

@@ -167,13 +167,13 @@ impl LocalJob {
     /// The node that still has pages of the job, during post-copy.
     #[boxed]
     pub async fn pages_at(&self) -> Option<String> {
-        self.shim().report().await.ok()?.pages_at
+        self.shim().status().await.ok()?.pages_at
     }
 
     /// Whether the job's shim responds.
     #[boxed]
     pub async fn responds(&self) -> bool {
-        self.shim().report().await.is_ok()
+        self.shim().status().await.is_ok()
     }
 
     /// Records the outcome of the migration that began at this epoch, when the store is unreachable.

@@ -9,12 +9,12 @@
 use std::io;
 use std::time::Duration;
 
-use api::added_containers::{ContainerAction, ContainerRequest};
+use api::added_containers::ContainerAction;
 use api::sockets::SocketDescription;
-use api::upgrade::{UpgradeOptions, UpgradeRequest, UpgradeStatus};
+use api::upgrade::{UpgradeOptions, UpgradeStatus};
 use api::{
-    ApiError, DepartureRequest, ErrorKind, FilePlan, JobNetwork, Lease, LeaseRequest, Limits, LinkQuality,
-    MigrationLimits, Prediction, Reply, ShimRequest, ShimStatus, Survey, frame,
+    ApiError, ErrorKind, FilePlan, JobNetwork, Lease, Limits, LinkQuality, MigrationLimits, Prediction, Reply,
+    ShimRequest, ShimStatus, Survey, frame,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -32,7 +32,7 @@ const WORK_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Response<T> = Result<T, ApiError>;
 
-/// Sends requests to one shim. [`ShimRequest`], [`DepartureRequest`] and [`UpgradeRequest`] describe them.
+/// Sends requests to one shim. [`ShimRequest`] describes them.
 #[derive(Clone, Copy)]
 pub struct ShimClient<'a>(&'a LocalJob);
 
@@ -80,19 +80,24 @@ impl ShimClient<'_> {
     }
 
     #[boxed]
-    pub async fn lease(&self, request: LeaseRequest) -> Response<Lease> {
-        self.request(&request).await
+    pub async fn lease(&self) -> Response<Lease> {
+        self.request(&ShimRequest::GetLease).await
+    }
+
+    #[boxed]
+    pub async fn set_lease(&self, lease: Lease) -> Response<Lease> {
+        self.request(&ShimRequest::SetLease(lease)).await
     }
 
     #[boxed]
     pub async fn rebind(&self) -> Response<()> {
-        self.request_if_supported(&api::MountRequest::Rebind).await
+        self.request_if_supported(&api::ShimRequest::Rebind).await
     }
 
     /// Acts on the added container with this name, or on the first one.
     #[boxed]
     pub async fn container(&self, name: Option<&str>, action: ContainerAction) -> Response<()> {
-        self.request_within(WORK_TIMEOUT, &ContainerRequest::Container { name: name.map(str::to_owned), action }).await
+        self.request_within(WORK_TIMEOUT, &ShimRequest::Container { name: name.map(str::to_owned), action }).await
     }
 
     #[boxed]
@@ -102,7 +107,7 @@ impl ShimClient<'_> {
 
     #[boxed]
     pub async fn set_network_policy(&self, policy: api::NetworkPolicy) -> Response<()> {
-        self.request_if_supported(&api::PolicyRequest::SetNetworkPolicy(policy)).await
+        self.request_if_supported(&api::ShimRequest::SetNetworkPolicy(policy)).await
     }
 
     #[boxed]
@@ -112,12 +117,12 @@ impl ShimClient<'_> {
 
     #[boxed]
     pub async fn add_notice(&self, line: String) -> Response<()> {
-        self.request(&api::LogRequest::Notice(line)).await
+        self.request(&api::ShimRequest::Notice(line)).await
     }
 
     #[boxed]
     pub async fn socket_memory(&self) -> Response<u64> {
-        self.request(&api::stats::UsageRequest::SocketMemory).await
+        self.request(&api::ShimRequest::SocketMemory).await
     }
 
     #[boxed]
@@ -127,27 +132,27 @@ impl ShimClient<'_> {
 
     #[boxed]
     pub async fn survey(&self, plan: FilePlan) -> Response<Survey> {
-        self.request_if_supported(&DepartureRequest::Survey(plan)).await
+        self.request_if_supported(&ShimRequest::Survey(plan)).await
     }
 
     #[boxed]
     pub async fn predict(&self, link: LinkQuality, limits: MigrationLimits) -> Response<Prediction> {
-        self.request_if_supported(&DepartureRequest::Predict { link, limits }).await
+        self.request_if_supported(&ShimRequest::Predict { link, limits }).await
     }
 
     #[boxed]
     pub async fn cancel_departure(&self) -> Response<()> {
-        self.request_within(WORK_TIMEOUT, &DepartureRequest::CancelDeparture).await
+        self.request_within(WORK_TIMEOUT, &ShimRequest::CancelDeparture).await
     }
 
     #[boxed]
     pub async fn begin_upgrade(&self, options: UpgradeOptions) -> Response<UpgradeStatus> {
-        self.request_if_supported(&UpgradeRequest::BeginUpgrade(Box::new(options))).await
+        self.request_if_supported(&ShimRequest::BeginUpgrade(Box::new(options))).await
     }
 
     #[boxed]
     pub async fn follow_upgrade(&self, seen: UpgradeStatus) -> Response<UpgradeStatus> {
-        self.request_if_supported(&UpgradeRequest::FollowUpgrade(Box::new(seen))).await
+        self.request_if_supported(&ShimRequest::FollowUpgrade(Box::new(seen))).await
     }
 
     /// Passes on a client's query without parsing it.

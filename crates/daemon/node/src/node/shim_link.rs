@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use api::{Connection, DepartureRequest, Reply, ShimRequest};
+use api::{Connection, Reply, ShimRequest};
 use identity::{Fingerprint, LinkKey};
 
 use super::registry::Registry;
@@ -64,7 +64,7 @@ pub async fn request(shim: &Path, request: ShimRequest, links: Vec<Link>) -> io:
 pub async fn depart(
     shim: &Path,
     link: Link,
-    request: impl FnOnce((Option<LinkKey>, Option<Fingerprint>)) -> DepartureRequest,
+    request: impl FnOnce((Option<LinkKey>, Option<Fingerprint>)) -> ShimRequest,
 ) -> io::Result<Connection> {
     let mut connection = Connection::connect(shim).await?;
     connection.send_with(&request((link.key, link.node)), &[link.socket.as_fd()]).await?;

@@ -6,7 +6,7 @@
 use std::io;
 use std::os::fd::AsFd;
 
-use api::{ApiError, Channel, Connection, DepartureRequest, ErrorKind, Reply};
+use api::{ApiError, Channel, Connection, ErrorKind, Reply, ShimRequest};
 use daemon_node::node::registry::Registry;
 use daemon_node::node::shim_link::{self, Link};
 use daemon_node::node::{Node, locate};
@@ -65,7 +65,7 @@ pub async fn accept(
             ApiError::new(kind, format!("the shim of job {} does not respond: {error}", job.label()))
         };
         let link = Link::of(&stream).map_err(ApiError::internal)?;
-        let request = |link| DepartureRequest::Channel { from, channel, link };
+        let request = |link| ShimRequest::Channel { from, channel, link };
         let mut shim = shim_link::depart(&job.paths.socket(), link, request).await.map_err(failed)?;
         let reply = shim.receive::<Reply<()>>().await.map_err(failed)?;
         Result::from(reply.ok_or_else(|| failed(io::ErrorKind::UnexpectedEof.into()))?).map(|()| shim)

@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    ApiError, Checker, DepartureRequest, ErrorKind, FilePlan, ImageRef, MigrationEvent, MigrationLimits,
-    MigrationOptions, MigrationOutcome, MigrationRecord, MigrationSummary, MovePhase, NodeAddress, Obstacle, Rates,
+    ApiError, Checker, ErrorKind, FilePlan, ImageRef, MigrationEvent, MigrationLimits, MigrationOptions,
+    MigrationOutcome, MigrationRecord, MigrationSummary, MovePhase, NodeAddress, Obstacle, Rates, ShimRequest,
     SocketPlacement,
 };
 use cluster_addr::JobId;
@@ -479,7 +479,7 @@ impl Migration<'_> {
         };
         let (target, epoch, socket) = (self.target.clone(), self.job.status().epoch, self.job.paths.socket());
         let (plan, limits) = (Box::new(plan), Box::new(self.allowance.remaining()));
-        let request = |link| DepartureRequest::Depart { target, epoch, sockets, plan, link, limits };
+        let request = |link| ShimRequest::Depart { target, epoch, sockets, plan, link, limits };
         let connection = shim_link::depart(&socket, link, request).await;
         let mut connection = connection.map_err(|error| lost(&format!("did not respond ({error})")))?;
         loop {
