@@ -102,8 +102,7 @@ fn read_reply<R: DeserializeOwned>(stream: &UnixStream, header: [u8; 4]) -> io::
 ///
 /// # Errors
 /// A daemon's refusal is an [`api::ApiError`] inside the error. Its kind is `NotFound` if that node has no shim for the
-/// job, `Conflict` if that shim doesn't expect this node, and `Invalid` if that node runs an older release. A retry may
-/// succeed after any other error.
+/// job, and `Conflict` if that shim doesn't expect this node. A retry may succeed after any other error.
 pub fn connect(shared: &Shared, node: &str, channel: Channel) -> io::Result<LinkEnd> {
     let request = request::OpenChannel::new(shared.file.spec.id.clone(), node.to_owned(), channel);
     let mut stream = UnixStream::connect(&shared.file.control)?;

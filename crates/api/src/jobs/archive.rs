@@ -41,7 +41,7 @@ pub enum ArchiveRequest {
         from: Option<String>,
         /// The size of a managed volume's file system; by default the present one.
         size_bytes: Option<u64>,
-        /// Whether the volume's present data may be set aside. A node of release 0.4 deletes it.
+        /// Whether the volume's present data may be set aside.
         replace: bool,
     },
     /// Sends a file or directory of a running job.

@@ -93,23 +93,17 @@ pub struct JobDefinition {
 impl JobDefinition {
     /// A definition with defaults for everything but the request.
     pub fn new(request: RunRequest) -> JobDefinition {
-        JobDefinition::with(request, StorageRequest::default(), NetworkRules::default())
-    }
-
-    /// A definition with this storage and these network rules.
-    pub fn with(request: RunRequest, storage: StorageRequest, network: NetworkRules) -> JobDefinition {
-        let (lifecycle, health, terminal, window, constraints, net_threads, container) = Default::default();
         JobDefinition {
             request,
-            storage,
-            network,
-            lifecycle,
-            health,
-            terminal,
-            window,
+            storage: StorageRequest::default(),
+            network: NetworkRules::default(),
+            lifecycle: Lifecycle::default(),
+            health: None,
+            terminal: false,
+            window: Default::default(),
             first_reader: None,
-            constraints,
-            net_threads,
+            constraints: Constraints::default(),
+            net_threads: None,
             tcp: None,
             standby: None,
             failover: Failover::Manual,
@@ -117,7 +111,7 @@ impl JobDefinition {
             ulimits: Vec::new(),
             sysctls: Vec::new(),
             seccomp: None,
-            container,
+            container: None,
             added: Vec::new(),
             own_volumes: Vec::new(),
             replaces: None,
@@ -132,27 +126,6 @@ impl JobDefinition {
     /// The host name, if it isn't the job's name.
     pub fn hostname(&self) -> Option<&str> {
         Some(self.container.as_ref()?.hostname.as_ref()?.as_str())
-    }
-
-    /// An option of `docker run` that the job has, and that release 0.3 would drop, for use in messages.
-    pub fn docker_option(&self) -> Option<&'static str> {
-        let (container, mounts) = (self.container.as_deref(), &self.storage.mounts);
-        let options = [
-            (!self.added.is_empty(), "several containers in one job"),
-            (!self.labels.is_empty(), "--label"),
-            (!self.ulimits.is_empty(), "--ulimit"),
-            (!self.sysctls.is_empty(), "--sysctl"),
-            (self.seccomp.as_ref().is_some_and(|it| *it != crate::Seccomp::Unconfined), "seccomp profiles"),
-            (self.hostname().is_some(), "--hostname"),
-            (container.is_some_and(|options| !options.extra_hosts.is_empty()), "--add-host"),
-            (container.is_some_and(|options| options.init), "--init"),
-            (mounts.iter().any(|it| matches!(it.source, RequestedSource::Bind(_))), "bind mounts"),
-            (mounts.iter().any(|it| matches!(it.source, RequestedSource::Alias(_))), "two mounts of one volume"),
-            (mounts.iter().any(|it| !it.tmpfs.is_empty()), "tmpfs options, --shm-size or a tmpfs on /dev"),
-            (self.network.publish.iter().any(|port| port.address.is_some()), "--publish with an address"),
-            (!self.network.policy.is_open(), "network policies"),
-        ];
-        options.into_iter().find_map(|(is_set, option)| is_set.then_some(option))
     }
 
     /// The definition of the added container with this name, or else the job's own.
@@ -205,7 +178,7 @@ impl JobDefinition {
             (!self.sysctls.is_empty(), "--sysctl"),
             (!self.labels.is_empty(), "--label"),
             (self.tcp.is_some() || self.net_threads.is_some(), "--tcp or --net-threads"),
-            (self.needs_standby_support(), "--standby or --failover"),
+            (self.standby.is_some() || !self.failover.is_manual(), "--standby or --failover"),
             (!self.constraints.is_empty(), "--require, --anti-affinity or --pin"),
             (self.lifecycle.remove_after_ms.is_some(), "--rm"),
             (health.is_some_and(|health| health.probe.is_some()), "a health check"),
@@ -265,56 +238,6 @@ impl JobDefinition {
     /// Replaces the requested storage with the storage that the job has now.
     pub fn set_storage(&mut self, storage: &JobStorage) {
         self.storage = StorageRequest { allow_stale_ms: self.storage.allow_stale_ms, ..storage.to_request() };
-    }
-
-    /// An option of the job that only a daemon that keeps definitions supports, for use in messages.
-    pub fn service_option(&self) -> Option<&'static str> {
-        self.essential_option().or(self.net_threads.map(|_| "--net-threads"))
-    }
-
-    /// Like [`JobDefinition::service_option`], without the options that a running job may lose on an older node.
-    pub fn essential_option(&self) -> Option<&'static str> {
-        let JobDefinition {
-            request: _,
-            storage,
-            network: _,
-            lifecycle,
-            health,
-            terminal,
-            window: _,
-            constraints,
-            net_threads: _,
-            tcp,
-            standby,
-            failover,
-            labels: _,
-            ulimits: _,
-            sysctls: _,
-            seccomp: _,
-            container: _,
-            added: _,
-            own_volumes: _,
-            first_reader: _,
-            replaces: _,
-        } = self;
-        let options = [
-            (storage.has_images(), "--image"),
-            (*tcp == Some(TcpEngine::Kernel), "--tcp kernel"),
-            (standby.is_some(), "--standby"),
-            (!failover.is_manual(), "--failover"),
-            (lifecycle.restart != RestartPolicy::No, "restart policies"),
-            (health.is_some(), "health checks"),
-            (*terminal, "--tty"),
-            (lifecycle.remove_after_ms.is_some(), "--rm"),
-            (*lifecycle != Lifecycle::default(), "--stop-signal or --stop-timeout"),
-            (!constraints.is_empty(), "--require, --anti-affinity or --pin"),
-        ];
-        options.into_iter().find_map(|(is_set, option)| is_set.then_some(option)).or(self.docker_option())
-    }
-
-    /// Whether the job has a standby copy or automatic failover, which an older node would drop.
-    pub fn needs_standby_support(&self) -> bool {
-        self.standby.is_some() || !self.failover.is_manual()
     }
 
     /// Checks that the options are valid and compatible.
@@ -379,7 +302,7 @@ impl JobDefinition {
         job.root().join("definition.json")
     }
 
-    /// Reads that file. A job has none if it was started by an earlier release, or has been on a node of one.
+    /// Reads that file. A job has none if release 0.1 or 0.2 has started it.
     ///
     /// # Errors
     /// The file is unreadable.

@@ -25,7 +25,7 @@ pub struct NodeStats {
     pub alive: bool,
     /// Whether the node is marked as drained.
     pub drained: bool,
-    /// `None` if the node is down or runs an older release.
+    /// `None` if the node is down.
     pub load: Option<NodeLoad>,
 }
 

@@ -36,7 +36,7 @@ pub struct Prediction {
     /// The downtime.
     #[serde(rename = "downtime_us", with = "micros")]
     pub downtime: Duration,
-    /// The largest part of the downtime. Earlier releases don't report it.
+    /// The largest part of the downtime.
     pub downtime_cause: Option<DowntimeCause>,
     /// Whether the job dirties memory too fast to reach the downtime goal without throttling.
     pub needs_throttling: bool,

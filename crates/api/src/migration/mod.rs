@@ -44,27 +44,10 @@ pub struct MigrationOptions {
     pub tcp: Option<crate::TcpEngine>,
     /// The limits that override the defaults of the source node.
     pub limits: RequestedLimits,
-    /// For the history only; older releases ignore it.
+    /// For the history only.
     pub initiator: crate::Initiator,
     /// For the history only: the user whose command started the migration. The daemon that gets the command sets it.
     pub user: Option<String>,
-}
-
-impl MigrationOptions {
-    /// Default options, except for the placement of the sockets.
-    pub fn with_sockets(sockets: SocketPlacement) -> Self {
-        Self { sockets, ..Self::default() }
-    }
-
-    /// `--ship` with these volumes.
-    pub fn shipping(volumes: Vec<String>) -> Self {
-        Self { ship: true, volumes, ..Self::default() }
-    }
-
-    /// Whether only `sockets` is set, so that every release supports these options.
-    pub fn are_basic(&self) -> bool {
-        *self == Self { initiator: self.initiator.clone(), user: self.user.clone(), ..Self::with_sockets(self.sockets) }
-    }
 }
 
 /// A reason why a migration was refused or aborted.
@@ -130,7 +113,7 @@ impl Obstacle {
     }
 }
 
-/// The one-line form used in lists of reasons. Earlier releases match on the separator before the remedy.
+/// The one-line form used in lists of reasons.
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.remedy, self.transient) {
@@ -146,7 +129,7 @@ pub fn are_transient(obstacles: &[Obstacle]) -> bool {
     !obstacles.is_empty() && obstacles.iter().all(|obstacle| obstacle.transient)
 }
 
-/// An event during a migration. Earlier releases omit and ignore the optional fields.
+/// An event during a migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MigrationEvent {
@@ -266,7 +249,7 @@ pub struct MigrationCheck {
     pub disk_bytes: u64,
     /// Information for the user, one sentence each.
     pub notes: Vec<String>,
-    /// The expected course of the migration; `None` if it would be refused, or an older release takes part.
+    /// The expected course of the migration; `None` if it would be refused.
     pub prediction: Option<Prediction>,
 }
 
@@ -425,7 +408,7 @@ pub struct FilePlan {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Checker {
-    /// The target's shim, using the offer, as in earlier releases.
+    /// The target's shim, using the offer.
     #[default]
     Shim,
     /// The daemons.

@@ -37,13 +37,6 @@ pub struct RunRequest {
     pub in_place_of: Option<String>,
 }
 
-impl RunRequest {
-    /// Whether the request has a user or isolation settings, which an older daemon would silently ignore.
-    pub fn is_restricted(&self) -> bool {
-        self.user.is_some() || self.isolation != Isolation::default()
-    }
-}
-
 impl fmt::Debug for RunRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let RunRequest { name, argv, env, cwd, node, address, user, isolation, restart, in_place_of } = self;

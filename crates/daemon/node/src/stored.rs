@@ -30,7 +30,9 @@ enum RestartRecord {
 pub fn decode_restart_record(bytes: &[u8]) -> io::Result<JobDefinition> {
     Ok(match serde_json::from_slice(bytes)? {
         RestartRecord::Whole { settings } => *settings,
-        RestartRecord::WithStorage { request, storage, network } => JobDefinition::with(*request, *storage, network),
+        RestartRecord::WithStorage { request, storage, network } => {
+            JobDefinition { storage: *storage, network, ..JobDefinition::new(*request) }
+        }
         RestartRecord::Bare(request) => JobDefinition::new(*request),
     })
 }

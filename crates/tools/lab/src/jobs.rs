@@ -90,7 +90,7 @@ impl Lab {
         to: &str,
         sockets: SocketPlacement,
     ) -> anyhow::Result<MigrationOutcome> {
-        self.outcome(job, from, to, api::MigrationOptions::with_sockets(sockets))
+        self.outcome(job, from, to, api::MigrationOptions { sockets, ..Default::default() })
     }
 
     /// Requests a migration from the node `from`, and waits until it has ended.

@@ -138,21 +138,21 @@ pub(crate) async fn sync_all(node: &Arc<NetworkContext>) -> Vec<(String, Gateway
         let node = Arc::clone(node);
         let other = NodeAddress { name: member.record.name, peer: member.record.peer, hops: member.record.hops };
         asked.spawn(async move {
-            let health = tokio::time::timeout(RESPONSE_TIMEOUT, sync_node(&node, &other)).await.ok()?.ok()??;
+            let health = tokio::time::timeout(RESPONSE_TIMEOUT, sync_node(&node, &other)).await.ok()?.ok()?;
             Some((other.name, health))
         });
     }
     asked.join_all().await.into_iter().flatten().collect()
 }
 
-/// Makes one node apply the settings. `None` if it runs an earlier release.
+/// Makes one node apply the settings.
 ///
 /// # Errors
 /// If the node or the store doesn't respond.
 #[boxed]
-pub async fn sync_node(node: &Arc<NetworkContext>, other: &NodeAddress) -> Result<Option<GatewayHealth>, ApiError> {
+pub async fn sync_node(node: &Arc<NetworkContext>, other: &NodeAddress) -> Result<GatewayHealth, ApiError> {
     if other.name == node.name {
-        return super::sync(node).await.map(Some);
+        return super::sync(node).await;
     }
-    Ok(Some(node.peers.request_within(other.peer, request::SyncGateway, RESPONSE_TIMEOUT).await?))
+    Ok(node.peers.request_within(other.peer, request::SyncGateway, RESPONSE_TIMEOUT).await?)
 }

@@ -235,8 +235,7 @@ impl Preflight<'_> {
             return Ok(());
         }
         if survey.needs_gateway
-            && let Some(failure) =
-                gateway::commands::sync_node(&node.network, target).await?.and_then(|health| health.failure)
+            && let Some(failure) = gateway::commands::sync_node(&node.network, target).await?.failure
         {
             let reason = Reason::Fault(gateway::failure_finding(&target.name, &failure));
             checked.report.obstacles.push(participants.obstacle(reason));
