@@ -41,7 +41,7 @@ pub struct Target {
 
 /// The commands.
 #[derive(Debug, Subcommand)]
-#[allow(clippy::large_enum_variant, reason = "there is one value per process, and the variants' types are public")]
+#[allow(clippy::large_enum_variant, reason = "there is one value per process")]
 pub enum Command {
     /// Run the node daemon
     Daemon(daemon::Args),

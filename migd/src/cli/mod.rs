@@ -19,8 +19,6 @@ use std::ffi::{OsStr, OsString};
 use std::pin::Pin;
 use std::process::ExitCode;
 
-use clap::{ArgMatches, FromArgMatches};
-
 pub use arguments::{Arguments, Command, Target};
 use daemon::configuration;
 use help::completion;
@@ -70,7 +68,7 @@ pub fn main() -> ExitCode {
         Command::Run(_) | Command::Exec(_) | Command::Attach(_) => failure::RUN,
         _ => failure::GENERAL,
     };
-    match dispatch(arguments, &matches) {
+    match dispatch(arguments) {
         Ok(code) => code,
         Err(error) => {
             failure::show(&error);
@@ -79,14 +77,10 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn dispatch(arguments: Arguments, matches: &ArgMatches) -> anyhow::Result<ExitCode> {
+fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
     let Arguments { command, target } = arguments;
     match command {
-        Command::Daemon(args) => {
-            let matches = matches.subcommand_matches("daemon").unwrap_or(matches);
-            let limits = daemon::LimitArgs::from_arg_matches(matches)?.to_limits();
-            daemon::run(args, daemon::NodeOptions::from_arg_matches(matches)?, limits)
-        }
+        Command::Daemon(args) => daemon::run(args),
         Command::Shim(args) => {
             // Signals to the daemon's terminal or session must not reach the job.
             nix::unistd::setsid()?;

@@ -49,7 +49,6 @@ pub use configuration::limits::LimitArgs;
 pub use configuration::{Configuration, write_bootstrap_file};
 pub use daemon_cluster::network::conflicts::check_prefix;
 pub use daemon_cluster::network::gateway::relay;
-pub use daemon_cluster::network::options::NodeOptions;
 pub use daemon_cluster::pki::enroll::{check_admission, has_certificate, join_with_token};
 pub use daemon_node::machine::inherited_firewall::FirewallMode;
 pub use daemon_node::node::cluster_file::{BOOTSTRAP_FILE, ClusterFile};

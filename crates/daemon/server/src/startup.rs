@@ -49,12 +49,11 @@ use crate::server::{control, metrics_port, peer_port};
 /// File in the state directory that records the network settings to restore when the last job is gone.
 const NETWORK_FILE: &str = "network.json";
 
-/// Runs the daemon until SIGTERM or SIGINT. Jobs keep running afterwards. `limits` are the defaults for the migrations
-/// from this node.
+/// Runs the daemon until SIGTERM or SIGINT. Jobs keep running afterwards.
 ///
 /// # Errors
 /// If the daemon can't start.
-pub fn run(args: Args, network: NodeOptions, limits: RequestedLimits) -> anyhow::Result<ExitCode> {
+pub fn run(args: Args) -> anyhow::Result<ExitCode> {
     crate::logging::init(args.log);
     // Jobs are not affected: a shim raises its limit in the same way before it starts one.
     if let Err(error) = sys::process::raise_descriptor_limit() {
@@ -62,7 +61,7 @@ pub fn run(args: Args, network: NodeOptions, limits: RequestedLimits) -> anyhow:
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let (file, store) = (args.config.clone(), Arc::default());
-    let result = runtime.block_on(run_until_signal(args, network, limits, Arc::clone(&store)));
+    let result = runtime.block_on(run_until_signal(args, Arc::clone(&store)));
     // No task needs a graceful shutdown. The etcd member exits once this has closed its clients' connections.
     runtime.shutdown_background();
     if let Some(store) = store.get() {
@@ -74,12 +73,7 @@ pub fn run(args: Args, network: NodeOptions, limits: RequestedLimits) -> anyhow:
 /// Receives the daemon's store handle, which is needed after [`serve`] has been cancelled.
 type StoreSlot = Arc<OnceLock<Arc<Store>>>;
 
-async fn run_until_signal(
-    args: Args,
-    network: NodeOptions,
-    limits: RequestedLimits,
-    store: StoreSlot,
-) -> anyhow::Result<()> {
+async fn run_until_signal(args: Args, store: StoreSlot) -> anyhow::Result<()> {
     let name = args.name.unwrap_or_else(host_name);
     let enrollment = match (args.token, args.open) {
         (Some(token), _) if args.join.is_some() => Enrollment::Token(token),
@@ -141,12 +135,12 @@ async fn run_until_signal(
         cpu_baseline: args.cpu_baseline,
         reach: args.reach,
         entry: args.entry,
-        network,
+        network: args.network,
         mode,
         etcd: args.directory,
         enrollment,
         replicas: args.replicas.into(),
-        limits,
+        limits: args.limits.to_limits(),
     };
     // It holds the lock of the state directory until the end of this function.
     let mut serving = std::pin::pin!(serve(settings, Arc::new(machine), Arc::clone(&store)));

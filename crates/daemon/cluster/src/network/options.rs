@@ -4,14 +4,14 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use clap::{Arg, Args, Command};
+use clap::Args;
 use daemon_node::machine::node_nat::NatOptions;
 use ipnet::IpNet;
 
 const DNS_PORT: u16 = 53;
 const METRICS_PORT: u16 = 7071;
 
-/// Further options of `migd daemon`. Callers can construct `daemon::Args`, so that can't get new fields.
+/// The options of `migd daemon` that its subsystems read while it runs.
 #[derive(Debug, Clone, Default, Args)]
 pub struct NodeOptions {
     /// Serve the jobs' names (the zone migd.internal) to the network at this address, over UDP and TCP. Repeatable
@@ -56,11 +56,6 @@ pub struct NodeOptions {
 }
 
 impl NodeOptions {
-    /// The definitions of the options.
-    pub fn arguments() -> Vec<Arg> {
-        Self::augment_args(Command::new("network")).get_arguments().cloned().collect()
-    }
-
     pub(crate) fn nat(&self) -> NatOptions {
         NatOptions {
             through_firewall: self.nat_through_firewall,

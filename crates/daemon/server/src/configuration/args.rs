@@ -15,10 +15,8 @@ use tracing::level_filters::LevelFilter;
 
 use super::limits::LimitArgs;
 
-/// Arguments of `migd daemon`. The command also accepts the options of [`NodeOptions`] and [`LimitArgs`], which are
-/// parsed separately.
+/// Arguments of `migd daemon`.
 #[derive(Debug, Clone, clap::Args)]
-#[command(args = NodeOptions::arguments(), args = LimitArgs::arguments())]
 pub struct Args {
     /// Read options from this TOML file, whose keys are the long option names. Command-line options win. Options set in
     /// neither place are detected: the cluster from the state directory, --listen and --uplink from the default route
@@ -107,6 +105,10 @@ pub struct Args {
     /// Level of the log on standard error: off, error, warn, info, debug or trace
     #[arg(long, value_name = "LEVEL", env = "MIGD_LOG", default_value = "info")]
     pub log: LevelFilter,
+    #[command(flatten)]
+    pub network: NodeOptions,
+    #[command(flatten)]
+    pub limits: LimitArgs,
 }
 
 /// Default port for connections between daemons.

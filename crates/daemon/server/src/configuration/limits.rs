@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use api::RequestedLimits;
-use clap::{Arg, Args, Command};
+use clap::Args;
 
 const HEADING: &str = "Migration limits";
 /// The value that lifts a limit.
@@ -46,18 +46,15 @@ pub struct LimitArgs {
 impl LimitArgs {
     /// The limits that these options set.
     pub fn to_limits(&self) -> RequestedLimits {
-        let mut limits = RequestedLimits::default();
-        (limits.max_downtime, limits.downtime_goal) = (self.max_downtime, self.downtime_goal);
-        (limits.bandwidth, limits.timeout) = (self.bandwidth, self.migration_timeout);
-        (limits.throttle, limits.post_copy) = (self.no_throttle.then_some(false), self.post_copy.then_some(true));
-        limits.connections = self.connections;
-        limits
-    }
-
-    /// The definitions of the options.
-    pub(super) fn arguments() -> Vec<Arg> {
-        let command = Self::augment_args(Command::new("limits"));
-        command.get_arguments().cloned().collect()
+        RequestedLimits {
+            max_downtime: self.max_downtime,
+            downtime_goal: self.downtime_goal,
+            bandwidth: self.bandwidth,
+            timeout: self.migration_timeout,
+            throttle: self.no_throttle.then_some(false),
+            post_copy: self.post_copy.then_some(true),
+            connections: self.connections,
+        }
     }
 }
 

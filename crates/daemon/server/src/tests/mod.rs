@@ -130,7 +130,7 @@ impl TestCluster {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let paths = StatePaths::new(self.dir.path().join(machine));
         let listen = listen.unwrap_or_else(|| "127.0.0.1:0".parse().unwrap());
-        let network = crate::NodeOptions { tcp: self.tcp, ..Default::default() };
+        let network = daemon_cluster::network::options::NodeOptions { tcp: self.tcp, ..Default::default() };
         let settings = Settings {
             name: name.into(),
             paths: paths.clone(),
