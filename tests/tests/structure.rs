@@ -1,4 +1,4 @@
-//! Rules for the source: every ignored test declares its kind, and imports form no cycle.
+//! Rules for the source: directories stay small, every ignored test declares its kind, and imports form no cycle.
 //!
 //! The modules of a crate don't import each other in a cycle, so that each can be understood from its dependencies.
 //! Between top-level modules, an import counts for all files below them, and also through a parent's re-export.
@@ -270,6 +270,16 @@ fn rust_files(directory: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(directory).expect("a directory of sources").map(|entry| entry.expect("an entry").path());
     let files = paths.flat_map(|path| if path.is_dir() { rust_files(&path) } else { vec![path] });
     files.filter(|path| path.extension().is_some_and(|extension| extension == "rs")).collect()
+}
+
+#[test]
+fn no_directory_has_more_than_25_source_files() {
+    let mut counts = BTreeMap::new();
+    for file in crates().iter().flat_map(|source| rust_files(source.parent().expect("the crate"))) {
+        *counts.entry(file.parent().expect("its directory").to_owned()).or_insert(0) += 1;
+    }
+    counts.retain(|_, count| *count > 25);
+    assert!(counts.is_empty(), "group these by subject: {counts:?}");
 }
 
 /// The tests whose name and `ignore` attribute disagree about their kind.

@@ -91,9 +91,9 @@ fn upgrading_and_uninstalling_without_systemd() {
 }
 
 #[test]
-#[ignore = "slow: starts a Kubernetes cluster, and needs the programs and the chart of release 0.4.0"]
+#[ignore = "slow: starts a Kubernetes cluster, and needs the programs and the chart of release 0.5.0"]
 fn the_pods_of_the_last_release_survive_its_upgrade_and_drains() {
-    let release = std::env::var("MIGD_FOURTH").expect("MIGD_FOURTH names the binary of release 0.4.0");
+    let release = std::env::var("MIGD_FIFTH").expect("MIGD_FIFTH names the binary of release 0.5.0");
     let release = release.strip_suffix("/migd").unwrap();
     let cluster = Cluster::without_chart(&[("BINARIES", release)]);
     assert!(cluster.command(&["chart"]).env("CHART", format!("{release}/chart")).status().unwrap().success());
@@ -113,7 +113,6 @@ fn the_pods_of_the_last_release_survive_its_upgrade_and_drains() {
         await_migrations(&cluster, "Succeeded");
         cluster.kubectl(&["uncordon", node]);
     }
-    // The CRD of that release lacks the conditions.
     cluster.kubectl(&["wait", "--for=condition=Succeeded", "podmigrations", "--all"]);
     settled_pods(&cluster, 2, "a");
     for load in loads {
