@@ -82,7 +82,6 @@ impl Stalls {
             cpu_percent: percent(self.cpu, before.cpu),
             memory_percent: percent(self.memory, before.memory),
             io_percent: percent(self.io, before.io),
-            ..Default::default()
         }
     }
 }

@@ -248,7 +248,7 @@ impl World {
         if to == run.node || !self.reaches(run.node, to) {
             return;
         }
-        let mut storage = JobStorage {
+        let storage = JobStorage {
             mounts: [(&run.file, "/file"), (&run.directory, "/site")]
                 .map(|(bind, target)| Mount::new(Source::Bind(bind.clone()), target))
                 .into(),

@@ -33,18 +33,17 @@ impl Found {
         self.copies.is_empty() && self.unknown.is_empty()
     }
 
-    /// The copies whose states this release knows.
     pub(crate) fn surveyed(&self) -> Vec<Surveyed<&str>> {
-        let known = self.copies.iter().filter_map(|copy| {
+        let copies = self.copies.iter().map(|copy| {
             let relation = match copy.state {
                 CopyStatus::Current => Relation::Current,
                 CopyStatus::Stale => Relation::Stale,
                 CopyStatus::Diverged => Relation::Diverged,
                 CopyStatus::Partial => Relation::Partial,
             };
-            Some(Surveyed { node: copy.node.as_str(), relation, complete_until_ms: copy.since_ms })
+            Surveyed { node: copy.node.as_str(), relation, complete_until_ms: copy.since_ms }
         });
-        known.collect()
+        copies.collect()
     }
 
     /// The newest of the old copies on which a job can start.

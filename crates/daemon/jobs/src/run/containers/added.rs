@@ -46,7 +46,7 @@ pub async fn add(node: &Arc<JobContext>, job: &LocalJob, mut own: JobDefinition)
         (std::mem::take(&mut own.storage.mounts), std::mem::take(&mut own.storage.client_directories));
     wanted.mounts.iter_mut().for_each(|mount| mount.target = join_path(&name, &mount.target));
     wanted.added_images.extend(own.storage.image.clone().map(|image| (name.clone(), image)));
-    let mut recovery = Recovery { allow_stale_ms: own.storage.allow_stale_ms, ..Default::default() };
+    let recovery = Recovery { allow_stale_ms: own.storage.allow_stale_ms, ..Default::default() };
     definition.added.push(AddedContainer::new(name.clone(), derived.user.clone(), own));
 
     let (description, last, mut resolved) = (job.handle.description(), job.storage(), Resolved::default());

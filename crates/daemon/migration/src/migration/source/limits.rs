@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn the_pacer_keeps_to_the_bandwidth_until_the_pause_or_a_cancellation() {
         let (state, receiver) = watch::channel(DepartureState::default());
-        let mut limits = MigrationLimits { bandwidth: Some(1000), ..Default::default() };
+        let limits = MigrationLimits { bandwidth: Some(1000), ..Default::default() };
         let begun = Instant::now();
         let mut pace = Allowance { limits, begun, state: receiver }.pacer();
         pace(30).unwrap();
