@@ -207,26 +207,27 @@ impl Shim {
 
     async fn handle(self: Arc<Self>, mut connection: Connection) {
         let Ok(Some(request)) = connection.receive::<ShimRequest>().await else { return };
+        // Fake shims ignore the keys of their connections.
+        let request = if let ShimRequest::Encrypted { request, .. } = request { *request } else { request };
         match request {
-            ShimRequest::Status if self.file.spec.argv[0] == "reports late" => {
+            ShimRequest::Status => {
+                let is_receiving =
+                    *self.event.borrow() == ShimEvent::Receiving && self.file.spec.argv[0] != "reports late";
                 let status = api::ShimStatus {
                     pages_at: None,
                     health: None,
                     has_notified: None,
                     id: self.file.spec.id.clone(),
-                    state: api::ShimState::Running,
+                    state: if is_receiving { api::ShimState::Receiving } else { api::ShimState::Running },
                     epoch: self.file.epoch,
-                    shim_pid: 1,
+                    // No process has this PID.
+                    shim_pid: 0,
                     pid: Some(2),
                     output_bytes: 0,
                     home: None,
-                    release: None,
+                    release: Some(daemon_node::release::VERSION.into()),
                 };
                 let _ = connection.send(&Reply::Ok(status)).await;
-            }
-            ShimRequest::Status | ShimRequest::Inspect | ShimRequest::Sockets | ShimRequest::Capture { .. } => {
-                let error = ApiError::new(ErrorKind::Internal, "not supported by the fake shim");
-                let _ = connection.send(&Reply::<()>::Error(error)).await;
             }
             ShimRequest::Network => drop(connection.send(&Reply::Ok(api::JobNetwork::default())).await),
             ShimRequest::File => drop(connection.send(&Reply::Ok(&self.file)).await),
@@ -248,18 +249,18 @@ impl Shim {
                 }
             }
             ShimRequest::Attach { from_offset, .. } => self.attach(connection, from_offset).await,
-            ShimRequest::MoveOut { target, epoch, .. } => self.move_out(connection, target, epoch).await,
+            ShimRequest::Survey(_) => drop(connection.send(&Reply::Ok(api::Survey::default())).await),
+            ShimRequest::Depart { target, epoch, .. } => self.move_out(connection, target, epoch).await,
             ShimRequest::Receive { source } => self.receive(connection, source.name).await,
-            ShimRequest::Line { .. } | ShimRequest::Cancel | ShimRequest::RepairLinks { .. } => {}
+            ShimRequest::Line { .. }
+            | ShimRequest::Cancel
+            | ShimRequest::RepairLinks { .. }
+            | ShimRequest::WatchStatus => {}
             ShimRequest::GiveUpAddresses => drop(connection.send(&Reply::Ok(())).await),
-            // As a shim of release 0.1.0, which doesn't know these requests.
-            ShimRequest::Encrypted { .. }
-            | ShimRequest::EndLinks { .. }
-            | ShimRequest::MoveOutWithFiles { .. }
-            | ShimRequest::SetLimits(_)
-            | ShimRequest::Connections
-            | ShimRequest::WatchStatus
-            | ShimRequest::OpenFiles => {}
+            _ => {
+                let error = ApiError::new(ErrorKind::Internal, "not supported by the fake shim");
+                let _ = connection.send(&Reply::<()>::Error(error)).await;
+            }
         }
     }
 
@@ -325,7 +326,7 @@ impl Shim {
             }
             Err(error) => {
                 self.event.send_replace(ShimEvent::Running { epoch });
-                MigrationOutcome::Aborted { phase: "residual".into(), reason: error.to_string(), obstacles: Vec::new() }
+                MigrationOutcome::aborted("residual", vec![api::Obstacle::new("link", error.to_string())])
             }
         };
         let _ = connection.send(&MigrationEvent::Done(outcome)).await;

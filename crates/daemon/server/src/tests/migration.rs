@@ -41,9 +41,8 @@ async fn a_job_is_listed_as_running_as_soon_as_its_move_returns() {
     assert_eq!((listed.node.as_str(), listed.state), ("B", JobState::Running));
 }
 
-/// The fake shims can't encrypt, like those of release 0.1.0, so the daemons encrypt for them.
 #[tokio::test]
-async fn a_job_with_an_old_shim_moves_between_nodes_with_certificates() {
+async fn a_job_moves_between_nodes_with_certificates() {
     let cluster = TestCluster::new();
     let a = cluster.secured().await;
     let b = cluster.join("B", &a, a.token(None).await).await;
