@@ -83,7 +83,7 @@ pub struct NodeLinks {
     pub has_hook: bool,
     /// Why the last run of that hook failed.
     pub hook_failure: Option<String>,
-    /// Whether the node's release marks the packets for other nodes' gateways.
+    /// Always true. Without it, the gateways of release 0.5 would also take packets that aren't marked for them.
     pub marks_packets: bool,
 }
 

@@ -24,7 +24,7 @@ CONSTANT __be32 own_number;
 CONSTANT u16 first_translated_port;
 CONSTANT u64 probe_prefix;
 CONSTANT u32 probe_offset;
-CONSTANT bool translates, requires_mark, exits_through_node;
+CONSTANT bool translates, exits_through_node;
 
 NETWORKS(gateway);    // its own addresses
 NETWORKS(own);        // this node's addresses
@@ -136,7 +136,7 @@ INLINE enum receiver receiver_of(struct __sk_buff *skb)
         return NODE;
     if (contains(&gateway, &packet.destination))
         return GATEWAY;
-    if (!translates || (requires_mark && packet.hop_limit != GATEWAY_HOP_LIMIT))
+    if (!translates || packet.hop_limit != GATEWAY_HOP_LIMIT)
         return NODE;
     return contains(&jobs, &packet.destination) || contains(&containers, &packet.destination) ? NODE : GATEWAY;
 }

@@ -26,8 +26,6 @@ pub struct GatewayNeeds {
     pub routed: Vec<IpNet>,
     /// The gateways of nodes that have not responded for a while.
     pub down: Vec<GatewayId>,
-    /// See [`GatewaySpec::peers_mark`].
-    pub peers_mark: Option<bool>,
     /// Whether jobs inherit the firewall of a node that has no `--firewall` option.
     pub inherits_firewall: bool,
 }

@@ -265,7 +265,6 @@ impl NodeNetwork {
         spec.through_node = state.translates_through_node(needs);
         spec.captures = state.firewall == Firewall::Bypass || spec.through_node;
         spec.translates = wanted.translates && spec.captures;
-        spec.peers_mark = wanted.peers_mark;
         spec.peers.clone_from(&needs.peers);
         spec.ports = if spec.through_node { Vec::new() } else { wanted.ports.clone() };
         let paths = Paths::read(&mut netlink, &spec.jobs)?;

@@ -126,7 +126,7 @@ impl ShimClient<'_> {
     }
 
     #[boxed]
-    pub async fn network(&self) -> Response<Option<JobNetwork>> {
+    pub async fn network(&self) -> Response<JobNetwork> {
         self.request_within(WORK_TIMEOUT, &ShimRequest::Network).await
     }
 

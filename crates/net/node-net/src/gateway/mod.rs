@@ -84,9 +84,6 @@ pub struct GatewaySpec {
     /// Whether packets are redirected to the gateway ahead of the node's firewall. Otherwise the gateway is idle, and
     /// only lets the node's jobs reach those of other nodes.
     pub captures: bool,
-    /// Whether all other nodes mark their packets for this gateway; `None` if that is unknown. Otherwise the gateway
-    /// takes every packet that a job sends through this node, including replies to clients behind it.
-    pub peers_mark: Option<bool>,
     /// Whether outgoing connections pass the node's firewall and conntrack. The node must masquerade the gateway's
     /// addresses, and allow forwarding on `lo`. The gateway then takes no packet that is addressed to the node, so it
     /// can't have `ports`.
@@ -99,9 +96,6 @@ pub struct GatewayRecord {
     keeper: u32,
     /// Whether it has ever translated outgoing connections. They continue after translation is turned off.
     has_translated: bool,
-    /// The last known [`GatewaySpec::peers_mark`].
-    #[serde(default)]
-    peers_mark: bool,
 }
 
 /// Configures a node's gateway, and remembers the result so that an unchanged configuration costs little.
@@ -145,7 +139,6 @@ impl Gateway {
         let mut netlink = Netlink::open()?;
         let (device, record) = self.ensure_namespace(&mut netlink, record)?;
         record.has_translated |= spec.translates;
-        record.peers_mark = spec.peers_mark.unwrap_or(record.peers_mark);
         let networks = |prefixes: &[IpNet]| prefixes.iter().map(|net| (net.network(), net.prefix_len())).collect();
         let addresses = |(node, _): &(NodeAddress, bool)| [vec![node.peer.ip()], node.hops.clone()].concat();
         let egress = |(net, egress): &(IpNet, Option<_>)| Some(((net.network(), net.prefix_len()), (*egress)?));
@@ -175,7 +168,6 @@ impl Gateway {
             local,
             ports: spec.ports.iter().map(|port| (port.to.is_ipv4(), port.protocol, port.port)).collect(),
             translates: rules.translates,
-            requires_mark: record.peers_mark,
         };
         if self.rules.as_ref() != Some(&rules) {
             let namespace =
@@ -204,7 +196,7 @@ impl Gateway {
             (found, _) => {
                 found.map_or(Ok(()), |link| netlink.delete_link(link.index))?;
                 let keeper = namespace::create(netlink, self.id)?;
-                (netlink.link(DEVICE)?, GatewayRecord { keeper, has_translated: false, peers_mark: true })
+                (netlink.link(DEVICE)?, GatewayRecord { keeper, has_translated: false })
             }
         };
         let record = record.insert(current);

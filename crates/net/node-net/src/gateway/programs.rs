@@ -41,8 +41,6 @@ pub(super) struct Capture {
     pub(super) ports: Vec<(bool, u8, u16)>,
     /// Whether the gateway may have outgoing connections.
     pub(super) translates: bool,
-    /// Whether all other nodes mark their packets with `GATEWAY_HOP_LIMIT`.
-    pub(super) requires_mark: bool,
 }
 
 impl Capture {
@@ -57,7 +55,6 @@ impl Capture {
             .set("probe_prefix", MARKER_PREFIX)
             .set("probe_offset", MARKER_AT)
             .set("translates", self.translates)
-            .set("requires_mark", self.requires_mark)
             .networks("nodes", &self.nodes)
             .networks("containers", &self.local)
             .fill("published", ports)
@@ -156,7 +153,6 @@ mod tests {
             local: Vec::new(),
             ports: vec![(hosts.node.is_ipv4(), UDP, 53)],
             translates: true,
-            requires_mark: true,
         }
     }
 

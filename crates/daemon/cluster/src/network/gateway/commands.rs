@@ -80,7 +80,7 @@ pub async fn add_details(node: &Node, job: &str, detail: &mut Value) {
 async fn network_of(node: &Node, job: &JobRecord) -> Option<JobNetwork> {
     if job.address_node() == node.name {
         let job = locate::local(&node.jobs, job.id.as_str()).ok()?;
-        return tokio::time::timeout(SHIM_TIMEOUT, job.shim().network()).await.ok()?.ok()?;
+        return tokio::time::timeout(SHIM_TIMEOUT, job.shim().network()).await.ok()?.ok();
     }
     let peer = node.members.get(job.address_node())?.peer;
     let request = request::Ask { id: job.id.to_string(), question: serde_json::json!(ShimRequest::Network) };
@@ -128,7 +128,7 @@ pub async fn publish(node: &Arc<NetworkContext>, job: &JobRecord, rules: &Networ
     Ok(())
 }
 
-/// Makes all live nodes apply the settings. Returns the responses by node, with `None` for an earlier release.
+/// Makes all live nodes apply the settings. Returns the responses by node.
 pub(crate) async fn sync_all(node: &Arc<NetworkContext>) -> Vec<(String, GatewayHealth)> {
     // A node may have joined since the last heartbeat.
     node.members.refresh().await;

@@ -141,7 +141,7 @@ async fn learn_rules(node: &Node, rules: &mut HashMap<String, NetworkRules>) -> 
             && !rules.contains_key(job.id())
             && let Ok(network) = job.shim().network().await
         {
-            let found = network.unwrap_or_default().rules;
+            let found = network.rules;
             has_ports |= !found.publish.is_empty();
             rules.insert(job.id().to_owned(), found);
         }

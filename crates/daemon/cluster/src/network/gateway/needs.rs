@@ -36,7 +36,6 @@ pub fn of_gateway(node: &NetworkContext) -> Option<GatewayNeeds> {
     let down = node.members.filter_map(|member| {
         (member.record.name != node.name && is_down(member)).then(|| GatewayId::of_node(member.record.peer.ip()))
     });
-    let peers_mark = peers_mark(node);
     let state = node.gateways.state();
     let settings = state.settings.as_ref()?;
     // The gateway must not take the packets of a program that has the port.
@@ -49,18 +48,6 @@ pub fn of_gateway(node: &NetworkContext) -> Option<GatewayNeeds> {
         ports: bound.flat_map(|record| record.addresses.iter().map(|address| forward(record, *address))).collect(),
         routed: node.entry(),
         down: down.into_iter().collect(),
-        peers_mark,
         inherits_firewall: settings.inherits_firewall,
     })
-}
-
-/// See [`GatewayNeeds::peers_mark`].
-fn peers_mark(node: &NetworkContext) -> Option<bool> {
-    let marks = |member: &Member| match &member.links {
-        // A joining node may still have the programs of its former release.
-        Some(links) if !links.is_joining => Some(links.marks_packets),
-        _ => None,
-    };
-    let all = node.members.filter_map(|member| (member.record.name != node.name).then(|| marks(member)));
-    if all.contains(&Some(false)) { Some(false) } else { (!all.is_empty() && !all.contains(&None)).then_some(true) }
 }
