@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::{JobState, JobView, SinglePoint, unix_ms};
 use daemon_node::node::{Node, locate};
@@ -11,6 +10,7 @@ use daemon_node::store::client::Backend;
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::boxed;
 use daemon_storage::copies::records;
+use host::units::format_age;
 
 /// The store, the CA key and the volumes, in this order. While the store is down, only the first is known.
 /// `forbids_backup` is whether this node has `no-store-backup`.
@@ -47,7 +47,7 @@ fn embedded(state: &BackupState, nodes: usize, now_ms: u64) -> SinglePoint {
     let mut what = format!("the cluster store is only on node {server}");
     let age_ms = state.backup().map(|(_, current_ms)| now_ms.saturating_sub(current_ms));
     what += &match age_ms {
-        Some(age_ms) => format!("; node {keeper} has a backup that is {} old", age(age_ms)),
+        Some(age_ms) => format!("; node {keeper} has a backup that is {} old", format_age(age_ms)),
         None => ", and no other node is known to have a backup".to_owned(),
     };
     let by_hand = format!("or on node {server}: migd cluster backup FILE");
@@ -123,11 +123,4 @@ async fn volumes(node: &Arc<Node>) -> Vec<SinglePoint> {
         Some(SinglePoint::new("volume", what, remedy))
     };
     of_jobs.into_iter().filter_map(of_job).chain(points).collect()
-}
-
-fn age(ms: u64) -> String {
-    let seconds = ms / 1000;
-    let unit = [(2 * 86_400, 86_400), (7200, 3600), (120, 60)].into_iter().find(|(from, _)| seconds >= *from);
-    humantime::format_duration(Duration::from_secs(unit.map_or(seconds, |(_, unit)| seconds - seconds % unit)))
-        .to_string()
 }

@@ -7,11 +7,13 @@ pub const ALTERED: &str = "was changed by another program";
 
 /// The age of a copy, and a value for `--allow-stale` with a margin for the time that it takes to repeat the command.
 pub fn age(since_ms: u64) -> (String, String) {
-    match unix_ms().saturating_sub(since_ms) / 1000 {
-        seconds @ ..120 => (format!("{seconds} s"), "5m".to_owned()),
-        seconds @ ..7200 => (format!("{} min", seconds / 60), format!("{}m", seconds / 60 + 5)),
-        seconds => (format!("{} h", seconds / 3600), format!("{}h", seconds / 3600 + 2)),
-    }
+    let age_ms = unix_ms().saturating_sub(since_ms);
+    let allowed = match age_ms / 1000 {
+        ..120 => "5m".to_owned(),
+        seconds @ ..7200 => format!("{}m", seconds / 60 + 5),
+        seconds => format!("{}h", seconds / 3600 + 2),
+    };
+    (host::units::format_age(age_ms), allowed)
 }
 
 /// Whether a copy that was current at `since_ms` has at most the allowed age.
