@@ -63,7 +63,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
 use api::{ApiError, ErrorKind, HomeView, JobFile, Limits, ShimEvent, ShimState};
-use checkpoint::Obstacle;
+use checkpoint::LaunchFailure;
 use host::cgroups::{self, JobCgroup, ServiceCgroup};
 use host::paths::JobPaths;
 use netplane::RelayStats;
@@ -304,7 +304,7 @@ impl Shared {
     }
 
     /// The reason why the job can't migrate now, whatever its processes hold.
-    fn obstacle(&self) -> Option<api::Obstacle> {
+    fn obstacle(&self) -> Option<api::LaunchFailure> {
         self.paging.obstacle().or_else(|| self.upgrades.obstacle())
     }
 
@@ -405,9 +405,9 @@ fn api_error(error: &anyhow::Error) -> ApiError {
     }
     let kind = match error.downcast_ref::<checkpoint::Error>() {
         Some(checkpoint::Error::Program { obstacle, .. }) => match obstacle {
-            Obstacle::Missing => ErrorKind::NoSuchProgram,
-            Obstacle::WorkingDirectory { .. } => ErrorKind::Invalid,
-            Obstacle::Directory | Obstacle::Interpreter | Obstacle::Denied | Obstacle::Other(_) => {
+            LaunchFailure::Missing => ErrorKind::NoSuchProgram,
+            LaunchFailure::WorkingDirectory { .. } => ErrorKind::Invalid,
+            LaunchFailure::Directory | LaunchFailure::Interpreter | LaunchFailure::Denied | LaunchFailure::Other(_) => {
                 ErrorKind::NotExecutable
             }
         },

@@ -40,7 +40,7 @@ pub enum Error {
         /// The program's name or path.
         program: String,
         /// The reason.
-        obstacle: Obstacle,
+        obstacle: LaunchFailure,
     },
     /// A request to the job's init failed.
     #[error("the job's init: {0}")]
@@ -77,7 +77,7 @@ fn list(blockers: &[Blocker]) -> String {
 
 /// Why a program couldn't be started.
 #[derive(Debug, thiserror::Error)]
-pub enum Obstacle {
+pub enum LaunchFailure {
     /// The program doesn't exist.
     #[error("no such program")]
     Missing,
@@ -103,26 +103,26 @@ pub enum Obstacle {
     Other(io::Error),
 }
 
-impl Obstacle {
+impl LaunchFailure {
     /// Interprets an error of execve(2) by examining the program and the working directory as they are now.
-    pub fn of(error: io::Error, program: &Path, directory: &Path) -> Obstacle {
+    pub fn of(error: io::Error, program: &Path, directory: &Path) -> LaunchFailure {
         match fs::metadata(directory) {
             Ok(found) if found.is_dir() => {}
             Ok(_) => {
                 let error = io::Error::from_raw_os_error(sys::libc::ENOTDIR);
-                return Obstacle::WorkingDirectory { directory: directory.into(), error };
+                return LaunchFailure::WorkingDirectory { directory: directory.into(), error };
             }
-            Err(error) => return Obstacle::WorkingDirectory { directory: directory.into(), error },
+            Err(error) => return LaunchFailure::WorkingDirectory { directory: directory.into(), error },
         }
         // A name without a slash was looked up in PATH.
         let is_path = program.as_os_str().as_bytes().contains(&b'/');
         let found = fs::metadata(directory.join(program)).ok().filter(|_| is_path);
         match error.raw_os_error() {
-            Some(sys::libc::ENOENT) if found.is_some() => Obstacle::Interpreter,
-            Some(sys::libc::ENOENT) => Obstacle::Missing,
-            Some(sys::libc::EACCES) if found.is_some_and(|found| found.is_dir()) => Obstacle::Directory,
-            Some(sys::libc::EACCES) => Obstacle::Denied,
-            _ => Obstacle::Other(error),
+            Some(sys::libc::ENOENT) if found.is_some() => LaunchFailure::Interpreter,
+            Some(sys::libc::ENOENT) => LaunchFailure::Missing,
+            Some(sys::libc::EACCES) if found.is_some_and(|found| found.is_dir()) => LaunchFailure::Directory,
+            Some(sys::libc::EACCES) => LaunchFailure::Denied,
+            _ => LaunchFailure::Other(error),
         }
     }
 }

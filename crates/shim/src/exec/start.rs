@@ -5,7 +5,7 @@ use std::path::Path;
 
 use api::exec::ExecCommand;
 use api::{ApiError, ErrorKind, JobDefinition, JobSpec, User};
-use checkpoint::{Launch, Obstacle};
+use checkpoint::{Launch, LaunchFailure};
 use lifecycle::containers::Member;
 
 use crate::commands::ExecStart;
@@ -107,9 +107,9 @@ fn refusal(error: checkpoint::Error, place: &str) -> ApiError {
     };
     let failure = |kind| ApiError::new(kind, format!("can't run {program} {place}: {obstacle}"));
     match &obstacle {
-        Obstacle::Missing => failure(ErrorKind::NoSuchProgram),
-        Obstacle::WorkingDirectory { .. } => failure(ErrorKind::Invalid).hint("choose another one: --workdir /"),
-        Obstacle::Other(error) if error.kind() == io::ErrorKind::WouldBlock => {
+        LaunchFailure::Missing => failure(ErrorKind::NoSuchProgram),
+        LaunchFailure::WorkingDirectory { .. } => failure(ErrorKind::Invalid).hint("choose another one: --workdir /"),
+        LaunchFailure::Other(error) if error.kind() == io::ErrorKind::WouldBlock => {
             failure(ErrorKind::Conflict).hint("the job may have reached its --pids limit")
         }
         _ => failure(ErrorKind::NotExecutable),

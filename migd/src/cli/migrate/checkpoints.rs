@@ -95,7 +95,7 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
             let stream = LinkEnd::new(socket, key);
             let mut saving = tokio::task::spawn_blocking(move || {
                 let options = SaveOptions { job: &id, control: &control, leave_running, about };
-                job_file::save_amended(stream, file, options, |about| add_storage(&control, &id, &about))
+                job_file::save(stream, file, options, |about| add_storage(&control, &id, &about))
             });
             loop {
                 tokio::select! {

@@ -318,20 +318,6 @@ impl Sandbox {
         }
     }
 
-    /// The PIDs, in the job, of all auxiliary processes.
-    pub fn auxiliary_processes(&self) -> Result<Vec<u32>> {
-        let inside = self.inside();
-        let with_parent = |process| Some((process, inside.proc.stat(Task::Process(process)).ok()?.parent));
-        let mut others: Vec<(u32, u32)> = inside.processes()?.into_iter().filter_map(with_parent).collect();
-        let mut found = self.auxiliary_children()?;
-        let mut next = 0;
-        while let Some(&ancestor) = found.get(next) {
-            found.extend(others.extract_if(.., |(_, parent)| *parent == ancestor).map(|(process, _)| process));
-            next += 1;
-        }
-        Ok(found)
-    }
-
     /// Creates a pseudo-terminal in the job's `/dev/pts`.
     pub fn open_terminal(&self) -> Result<ExternalTerminal> {
         self.in_mounts(|| ExternalTerminal::create(terminals::PTMX))

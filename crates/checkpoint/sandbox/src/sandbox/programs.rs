@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use checkpoint_model::error::{Error, Obstacle, Result};
+use checkpoint_model::error::{Error, LaunchFailure, Result};
 use sys::process::clone::Launch;
 use sys::process::identity::Identity;
 use sys::{Pid, libc};
@@ -64,7 +64,7 @@ impl Container<'_> {
     pub fn check(&self, launch: &Launch) -> Result<()> {
         let program = PathBuf::from(launch.argv.first().cloned().unwrap_or_default());
         let path = launch.env.iter().rfind(|(name, _)| name == "PATH").map(|(_, path)| path.clone());
-        let check = || Ok(find(&program, path, &launch.cwd).map_err(|it| Obstacle::of(it, &program, &launch.cwd)));
+        let check = || Ok(find(&program, path, &launch.cwd).map_err(|it| LaunchFailure::of(it, &program, &launch.cwd)));
         let checked = self.visit(check).map_err(|error| Error::system("entering the job's mount namespace", error))?;
         checked.map_err(|obstacle| Error::Program { program: program.display().to_string(), obstacle })
     }
@@ -116,8 +116,8 @@ impl Container<'_> {
     pub(super) fn explain(&self, launch: &Launch, errno: i32) -> Error {
         let program = PathBuf::from(launch.argv.first().cloned().unwrap_or_default());
         let error = || io::Error::from_raw_os_error(errno);
-        let explained = self.visit(|| Ok(Obstacle::of(error(), &program, &launch.cwd)));
-        let obstacle = explained.unwrap_or_else(|_| Obstacle::Other(error()));
+        let explained = self.visit(|| Ok(LaunchFailure::of(error(), &program, &launch.cwd)));
+        let obstacle = explained.unwrap_or_else(|_| LaunchFailure::Other(error()));
         Error::Program { program: program.display().to_string(), obstacle }
     }
 }

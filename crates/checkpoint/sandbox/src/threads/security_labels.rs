@@ -104,19 +104,6 @@ impl RequiredLabels {
     }
 }
 
-/// An AppArmor profile or SELinux context that a thread of `process` has and that `reference` doesn't.
-///
-/// # Errors
-/// If a label can't be read.
-pub fn distinct_label(proc: &Proc, process: u32, reference: u32) -> io::Result<Option<String>> {
-    let label = |task| Ok::<_, io::Error>(profile(proc, task)?.or(context(proc, task)?));
-    let inherited = label(Task::Process(reference))?;
-    let threads = proc.threads(process).unwrap_or_default();
-    let labels =
-        threads.into_iter().map(|thread| label(Task::Thread(process, thread))).collect::<io::Result<Vec<_>>>()?;
-    Ok(labels.into_iter().flatten().find(|own| Some(own) != inherited.as_ref()))
-}
-
 /// A thread's AppArmor label; `None` if it is unconfined.
 pub fn profile(proc: &Proc, task: Task) -> io::Result<Option<String>> {
     let Some(label) = attribute(proc, task, PROFILE)? else { return Ok(None) };
@@ -194,15 +181,6 @@ mod tests {
 
     fn refusal(files: &[(&str, &str)]) -> &'static str {
         read(files).unwrap_err().blockers()[0].cause.code()
-    }
-
-    #[test]
-    fn a_label_is_distinct_unless_it_was_inherited() {
-        let distinct = |files: &[_]| in_proc(files, |proc| distinct_label(proc, 2, 1).unwrap());
-        let confined = ("2/task/3/attr/apparmor/current", "web (enforce)\n");
-        assert_eq!(distinct(&[APPARMOR, confined]).as_deref(), Some("web (enforce)"));
-        assert_eq!(distinct(&[(APPARMOR.0, confined.1), confined]), None);
-        assert_eq!(distinct(&[APPARMOR, (confined.0, APPARMOR.1)]), None);
     }
 
     #[test]

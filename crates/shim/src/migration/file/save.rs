@@ -42,7 +42,7 @@ pub struct SavedCheckpoint {
 
 /// Receives a job over `stream` and writes it to `file`. [`SaveOptions::about`] passes through `amend` once the whole job
 /// has arrived. On failure the job keeps running, the file is removed, and the error is a message for the user.
-pub fn save_amended<'a>(
+pub fn save<'a>(
     stream: LinkEnd,
     file: Writer,
     options: SaveOptions<'a>,

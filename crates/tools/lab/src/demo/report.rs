@@ -120,11 +120,6 @@ pub(super) fn milliseconds(duration: Duration) -> f64 {
 }
 
 impl Report {
-    /// Prints the migrations with their phases, and the results of the checks.
-    pub fn print_verdict(&self) {
-        self.print(true);
-    }
-
     /// Prints the migrations and the results of the checks.
     pub(super) fn print(&self, with_phases: bool) {
         // Ignore write errors, such as a closed pipe.
