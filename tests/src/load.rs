@@ -320,7 +320,7 @@ pub fn slow_echo(server: SocketAddr, seed: u64, shared: &Shared) -> io::Result<(
 ///
 /// # Errors
 /// As connect(2).
-pub fn connect_slowly(server: SocketAddr) -> io::Result<TcpStream> {
+pub(crate) fn connect_slowly(server: SocketAddr) -> io::Result<TcpStream> {
     const BUFFER_BYTES: usize = 32 << 10;
     let stream = connect(server)?;
     let socket = socket2::SockRef::from(&stream);

@@ -48,7 +48,6 @@ pub use process::exec;
 pub use process::readiness;
 pub use requests::port_forward;
 pub use requests::request;
-pub use wire::base64_bytes;
 pub use wire::frame;
 
 pub use cluster::addresses::{
@@ -73,7 +72,7 @@ pub use jobs::definition::JobDefinition;
 pub use jobs::lifecycle::{
     ConstraintUpdate, JobUpdate, Lifecycle, LifecycleRequest, Recovery, Relabeling, RestartPolicy, StopOptions,
 };
-pub use jobs::mounts::{Alias, Bind, TmpfsOptions};
+pub use jobs::mounts::{Alias, Bind};
 pub use jobs::standby::{Failover, Standby, StandbyChoice, StandbyStatus, StandbyUpdate};
 pub use jobs::status::{
     DaemonStatus, JobInspection, JobListing, JobState, JobView, LifecycleReport, NodeList, NodeRoute, NodeView,

@@ -21,12 +21,12 @@
 //!   (`binding.rs`).
 
 pub mod agent;
-pub mod binding;
+mod binding;
 pub mod controller;
 mod csi;
 #[cfg(test)]
 mod fixtures;
-pub mod hooks;
+mod hooks;
 mod job_root;
 mod mirror;
 pub mod paths;
@@ -37,9 +37,9 @@ pub mod self_test;
 mod startup_probes;
 
 /// The name of the RuntimeClass, and of its handler in containerd.
-pub const RUNTIME_CLASS: &str = "migd";
+pub(crate) const RUNTIME_CLASS: &str = "migd";
 /// The name of the CSI driver. The handle of each of its volumes is the name of a managed volume.
-pub const CSI_DRIVER: &str = "volumes.migd.internal";
+pub(crate) const CSI_DRIVER: &str = "volumes.migd.internal";
 /// The label of a node on which migd is installed. It is `true` once pods can run there, and `false` before.
 const NODE_LABEL: &str = "migd.internal/runtime";
 /// The condition of a Node that says whether migd works there, and otherwise why not.

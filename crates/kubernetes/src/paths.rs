@@ -11,19 +11,19 @@ pub const SHIM_PROGRAM: &str = "containerd-shim-migd-v2";
 /// `io.kubernetes.cri.pod-annotations`.
 pub const CNI_PROGRAM: &str = "migd-cni";
 /// The directory of the installed programs and of [`NodeSettings`].
-pub const HOME: &str = "/var/lib/migd-kubernetes";
+pub(crate) const HOME: &str = "/var/lib/migd-kubernetes";
 /// The daemon's state directory, which has the volumes. The agent never deletes it.
 pub(crate) const STATE: &str = "/var/lib/migd";
 /// The directory of the files that a reboot deletes.
-pub const RUN: &str = "/run/migd-kubernetes";
+pub(crate) const RUN: &str = "/run/migd-kubernetes";
 
 /// The node's [`api::ServiceTable`], which its daemon gets as `service-table`.
-pub fn services() -> PathBuf {
+pub(crate) fn services() -> PathBuf {
     Path::new(RUN).join("services")
 }
 
 /// The directory with the [`api::NetworkPolicy`] of each of the node's pods, in JSON. A file is named by the pod's UID.
-pub fn policies() -> PathBuf {
+pub(crate) fn policies() -> PathBuf {
     Path::new(RUN).join("policies")
 }
 
@@ -63,7 +63,7 @@ impl NodeSettings {
     ///
     /// # Errors
     /// If it is unreadable.
-    pub fn read() -> io::Result<NodeSettings> {
+    pub(crate) fn read() -> io::Result<NodeSettings> {
         match std::fs::read(NodeSettings::path()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(NodeSettings::default()),
             json => Ok(serde_json::from_slice(&json?)?),

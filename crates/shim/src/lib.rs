@@ -304,7 +304,7 @@ impl Shared {
     }
 
     /// The reason why the job can't migrate now, whatever its processes hold.
-    fn obstacle(&self) -> Option<api::LaunchFailure> {
+    fn obstacle(&self) -> Option<api::Obstacle> {
         self.paging.obstacle().or_else(|| self.upgrades.obstacle())
     }
 

@@ -19,7 +19,8 @@ use std::ffi::{OsStr, OsString};
 use std::pin::Pin;
 use std::process::ExitCode;
 
-pub use arguments::{Arguments, Command, Target};
+pub(crate) use arguments::Arguments;
+pub use arguments::{Command, Target};
 use daemon::configuration;
 use help::completion;
 pub use parser::{definition, parse};

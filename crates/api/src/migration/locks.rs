@@ -43,7 +43,7 @@ pub enum LockExposure {
 
 impl LockedFile {
     /// The code of the obstacles of locks.
-    pub const OBSTACLE: &str = "shared_lock";
+    pub(crate) const OBSTACLE: &str = "shared_lock";
 
     /// Describes a file.
     pub fn new(path: FilePath, mode: LockMode, exposure: LockExposure) -> LockedFile {

@@ -18,7 +18,7 @@ pub struct NetThreads(Option<(u8, u8)>);
 
 impl NetThreads {
     /// From one thread to one for every two CPUs, which leaves the job's own threads at least as many.
-    pub const AUTO: NetThreads = NetThreads(None);
+    pub(crate) const AUTO: NetThreads = NetThreads(None);
 
     /// The possible numbers on a node with this many CPUs.
     pub fn range(self, cpus: usize) -> RangeInclusive<usize> {

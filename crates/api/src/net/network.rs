@@ -169,7 +169,7 @@ impl GatewayView {
 
 impl NetworkRules {
     /// The maximum number of published ports. One transaction of the store claims them all.
-    pub const PORTS_MAX: usize = 60;
+    pub(crate) const PORTS_MAX: usize = 60;
     /// The maximum number of access rules.
     pub const RULES_MAX: usize = 256;
 

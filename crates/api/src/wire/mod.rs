@@ -1,6 +1,6 @@
 //! Framing, the passing of file descriptors, and encodings of values.
 
-pub mod base64_bytes;
+pub(crate) mod base64_bytes;
 pub(crate) mod connection;
 pub mod frame;
 pub(crate) mod micros;

@@ -60,7 +60,7 @@ pub use kinds::unix::{loggers::reconnect as reconnect_loggers, outside_peers::No
 pub use kinds::unlinked::{DELETED, add as add_removed};
 pub use kinds::unnamed_files::program as program_content;
 pub use preview::Early;
-pub use preview::{EpollPreview, Preview, preview};
+pub use preview::{Preview, preview};
 pub use restore::hand_over;
 pub use restore::{Prepared, Restorer};
 pub use restore::{create_early_pair, place_early, take_baseline};

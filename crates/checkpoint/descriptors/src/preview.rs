@@ -113,7 +113,7 @@ impl Early {
     }
 
     /// Whether the epoll instance with this job PID and fd has an edge-triggered watch.
-    pub fn has_edge_triggered(&self, place: (u32, RawFd)) -> bool {
+    pub(crate) fn has_edge_triggered(&self, place: (u32, RawFd)) -> bool {
         let own =
             self.baseline.iter().filter_map(|(it, _)| it.watch.filter(|watch| (it.process, watch.epoll) == place));
         let others = self.epolls.get(&place).into_iter().flat_map(|watches| watches.values());

@@ -60,7 +60,7 @@ pub mod vdso;
 
 pub use crate::sink::reader::UnreadBatch;
 pub use areas::blockers;
-pub use areas::{MappingObstacle, obstacles};
+pub use areas::obstacles;
 pub use files::{FileMapping, file_mappings};
 pub use filler::Filler;
 pub use flags::may_lose_protection;
@@ -68,8 +68,8 @@ pub use mapping::KEYS;
 pub use placement::Placement;
 pub use policy::{Budget, Next, Policy, Reason};
 pub use stop::StopProcess;
-pub use stubs::{Argument, Batch, Call, MAX_CALLS, MAX_DATA, Stubs};
-pub use tracker::{Inject, Tracker};
+pub use stubs::{Argument, Batch, Call, MAX_CALLS, Stubs};
+pub use tracker::Tracker;
 
 /// Bytes in a page.
 const PAGE: u64 = 4096;

@@ -45,7 +45,7 @@ use serde::{Deserialize, Serialize};
 /// How long a job may run after a renewal. A daemon's restart or a change of the witness must fit into it.
 pub const LEASE_MS: u64 = 15_000;
 /// How much longer a witness waits. It covers clocks whose rates differ by 5%, and a second for the kill.
-pub const MARGIN_MS: u64 = 2000;
+pub(crate) const MARGIN_MS: u64 = 2000;
 /// The interval between renewals.
 pub const RENEW_MS: u64 = 1000;
 /// A witness is replaced if it has missed this many renewals.

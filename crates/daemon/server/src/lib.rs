@@ -44,14 +44,16 @@ mod stored;
 #[cfg(test)]
 mod tests;
 
-pub use configuration::args::{Args, PEER_PORT, host_name};
+pub(crate) use configuration::args::host_name;
+pub use configuration::args::{Args, PEER_PORT};
 pub use configuration::limits::LimitArgs;
 pub use configuration::{Configuration, write_bootstrap_file};
 pub use daemon_cluster::network::conflicts::check_prefix;
 pub use daemon_cluster::network::gateway::relay;
 pub use daemon_cluster::pki::enroll::{check_admission, has_certificate, join_with_token};
 pub use daemon_node::machine::inherited_firewall::FirewallMode;
-pub use daemon_node::node::cluster_file::{BOOTSTRAP_FILE, ClusterFile};
+pub use daemon_node::node::cluster_file::BOOTSTRAP_FILE;
+pub(crate) use daemon_node::node::cluster_file::ClusterFile;
 pub use daemon_node::topology::Reach;
 pub use daemon_storage::containers::image_store::to_api_error as image_error;
 pub use membership::backup::restore;

@@ -158,7 +158,7 @@ impl Links {
     }
 
     /// Removes the routes to the TUN device. This also stops the eBPF programs' ARP and NDP replies.
-    pub fn remove_device_routes(&mut self) {
+    pub(crate) fn remove_device_routes(&mut self) {
         for address in &self.addresses {
             for metric in [ANNOUNCED_METRIC, OWN_METRIC] {
                 if let Err(error) = self.netlink.delete_route(Route::host(*address, metric)) {

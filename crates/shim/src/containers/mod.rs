@@ -5,5 +5,5 @@
 //! | [`table`] | their state, which the control thread reads and a migration carries |
 //! | [`inode_ranges`] | the inode numbers of their images' files |
 
-pub mod inode_ranges;
+pub(crate) mod inode_ranges;
 pub mod table;

@@ -15,4 +15,4 @@ pub mod capture;
 pub mod serve;
 pub mod start;
 
-pub use capture::{Captured, run_captured};
+pub(crate) use capture::{Captured, run_captured};

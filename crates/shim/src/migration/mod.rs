@@ -18,7 +18,7 @@ pub mod file;
 pub mod files;
 mod heartbeat;
 pub(crate) mod home;
-pub mod liveness;
+pub(crate) mod liveness;
 mod locks;
 mod network;
 mod postcopy;
@@ -40,10 +40,11 @@ use super::commands::{Command, Commands};
 use super::job::{Job, wait_for};
 use api::{ApiError, ErrorKind};
 
-pub use postcopy::Paging;
-pub use queued_packets::forward_queued_packets;
-pub use source::{Outcome, move_out, predict};
-pub use target::{LocalHome, take_back};
+pub(crate) use postcopy::Paging;
+pub(crate) use queued_packets::forward_queued_packets;
+pub(crate) use source::move_out;
+pub use source::{Outcome, predict};
+pub(crate) use target::{LocalHome, take_back};
 
 /// The location of a job's sockets at the start of a migration, and whether they stay there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

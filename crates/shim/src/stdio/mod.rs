@@ -37,7 +37,7 @@ use crate::stdio::exec::{ExecImage, Phase};
 use crate::stdio::execs::Execs;
 use crate::stdio::readers::{ConnectionId, Readers};
 
-pub use crate::ends::ProgramEnds;
+pub(crate) use crate::ends::ProgramEnds;
 
 /// Maximum bytes of standard input that are buffered for the job.
 const INPUT_BYTES: usize = 64 << 10;

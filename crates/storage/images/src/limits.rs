@@ -11,15 +11,13 @@ pub struct Limits {
 
 impl Limits {
     /// The number of layers in an image.
-    pub const LAYERS: usize = 127;
+    pub(crate) const LAYERS: usize = 127;
     /// The size of an image's config or manifest.
     pub const CONFIG_BYTES: usize = 4 << 20;
-    /// The total size of the PAX and GNU extension headers of one tar entry.
-    pub const EXTENSION_BYTES: u64 = tar_reader::EXTENSION_BYTES;
     /// The length of a path in a layer.
-    pub const PATH_BYTES: usize = 4095;
+    pub(crate) const PATH_BYTES: usize = 4095;
     /// The number of components of a path in a layer.
-    pub const PATH_DEPTH: usize = 255;
+    pub(crate) const PATH_DEPTH: usize = 255;
 }
 
 impl Default for Limits {

@@ -24,7 +24,7 @@ pub mod transfer;
 
 pub use copies::baseline::Baseline;
 pub use copies::locks::{Lock, Writer};
-pub use copies::lookup::{Lookup, Space};
+pub use copies::lookup::Lookup;
 pub use copies::mark::{CopyState, Mark};
 pub use copies::root::Root;
 pub use copies::storage::{Location, Storage};

@@ -22,7 +22,7 @@ pub struct GatewayId(u32);
 
 impl GatewayId {
     /// The bits of an address that hold the ID.
-    pub const MASK: u32 = 0x0fff_ffff;
+    pub(crate) const MASK: u32 = 0x0fff_ffff;
 
     /// The gateway of the node with this cluster address.
     pub fn of_node(node: IpAddr) -> GatewayId {

@@ -239,7 +239,7 @@ impl Log {
     }
 
     /// Whether appending `length` bytes would rotate the log.
-    pub fn would_rotate(&self, length: usize) -> bool {
+    pub(crate) fn would_rotate(&self, length: usize) -> bool {
         self.file_bytes > 0 && self.file_bytes + (HEADER + length) as u64 > self.file_max
     }
 

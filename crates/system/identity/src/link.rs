@@ -92,7 +92,7 @@ impl LinkKey {
 }
 
 /// A dummy server name. rustls requires one, although the server is identified by its key.
-pub fn placeholder_server_name() -> ServerName<'static> {
+pub(crate) fn placeholder_server_name() -> ServerName<'static> {
     std::net::IpAddr::from(Ipv4Addr::UNSPECIFIED).into()
 }
 

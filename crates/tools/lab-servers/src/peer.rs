@@ -26,7 +26,7 @@ pub const ECHO: u8 = b'e';
 /// Size of each read and write.
 pub const CHUNK: usize = 256 << 10;
 /// Interval between reports of the byte count, long enough not to disturb the stream.
-pub const REPORT_INTERVAL: Duration = Duration::from_millis(10);
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval between reports in mode [`RECEIVE_FINE_GRAINED`].
 const FINE_REPORT_INTERVAL: Duration = Duration::from_millis(1);
 

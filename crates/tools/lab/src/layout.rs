@@ -100,11 +100,11 @@ impl Layout {
     /// Length of the prefix of a subnet.
     pub const SUBNET_LENGTH: u8 = 24;
     /// Length of the prefix of an IPv6 subnet.
-    pub const SUBNET6_LENGTH: u8 = 64;
+    pub(crate) const SUBNET6_LENGTH: u8 = 64;
 
     /// The etcd URL for `migd daemon --store`; `None` with the embedded store.
     #[must_use]
-    pub fn store_url(&self) -> Option<String> {
+    pub(crate) fn store_url(&self) -> Option<String> {
         let endpoint = |member: &Member| format!("http://{}:{ETCD_CLIENT_PORT}", member.address);
         let endpoints: Vec<_> = self.etcd.iter().map(endpoint).collect();
         (!endpoints.is_empty()).then(|| format!("etcd:{}", endpoints.join(",")))
@@ -161,7 +161,7 @@ impl Layout {
     ///
     /// # Errors
     /// When there are too many subnets, or the prefix contains one of the new addresses.
-    pub fn with_subnets(mut self, names: &LabNames, subnets: usize) -> anyhow::Result<Layout> {
+    pub(crate) fn with_subnets(mut self, names: &LabNames, subnets: usize) -> anyhow::Result<Layout> {
         if subnets == 0 || subnets > SUBNETS_MAX {
             bail!("a lab has 1 to {SUBNETS_MAX} subnets, not {subnets}");
         }
@@ -200,7 +200,7 @@ impl Layout {
     ///
     /// # Errors
     /// When there are too many members.
-    pub fn with_etcd(mut self, names: &LabNames, members: usize) -> anyhow::Result<Layout> {
+    pub(crate) fn with_etcd(mut self, names: &LabNames, members: usize) -> anyhow::Result<Layout> {
         if members > ETCD_MAX {
             bail!("a lab has at most {ETCD_MAX} etcd members, not {members}");
         }
@@ -234,7 +234,7 @@ impl Layout {
     ///
     /// # Errors
     /// When the layout's file was changed by hand.
-    pub fn parsed_prefix(&self) -> anyhow::Result<(Ipv4Addr, u8)> {
+    pub(crate) fn parsed_prefix(&self) -> anyhow::Result<(Ipv4Addr, u8)> {
         parse_prefix(&self.prefix)
     }
 

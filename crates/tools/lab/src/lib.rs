@@ -44,12 +44,13 @@ use boot::Booted;
 use disks::DiskSet;
 use resources::Allotment;
 
-pub use cleanup::{Leftovers, down, remove_abandoned, unique_name};
-pub use commands::{Args, StoreBackend, main};
+pub use cleanup::{down, remove_abandoned, unique_name};
+pub(crate) use commands::StoreBackend;
+pub use commands::{Args, main};
 pub use disks::{Disks, Storage};
-pub use host::lab_paths::{LabNames, state_directory};
+pub use host::lab_paths::LabNames;
 pub use jobs::{Moved, require};
-pub use layout::{Kind, Layout, Member};
+pub use layout::{Kind, Layout};
 pub use link::{Bursts, DuplexFaults, EmulatedLink, Faults, Rate};
 pub use network::Network;
 pub use resources::Resources;

@@ -1,7 +1,7 @@
 //! Commands that run jobs: `run`, `start`, `stop`, `restart`, `upgrade`, `update`, `wait`, `kill` and `rm`.
 
 pub mod container;
-pub mod docker_options;
+pub(crate) mod docker_options;
 mod environment;
 pub mod foreground;
 pub mod health;

@@ -2,12 +2,12 @@
 
 pub mod archive;
 pub mod duration;
-pub mod env_file;
+pub(crate) mod env_file;
 pub mod failure;
 pub mod output;
 pub mod progress;
 pub mod resources;
-pub mod single_points;
+pub(crate) mod single_points;
 pub mod storage;
 pub mod streams;
 pub mod table;

@@ -29,7 +29,7 @@ impl Target {
     }
 
     /// Returns a client for starting a job, and the cluster node to start it on if `--node` is not a lab node.
-    pub fn client_for_run(&self) -> (Client, Option<String>) {
+    pub(crate) fn client_for_run(&self) -> (Client, Option<String>) {
         let socket = self.socket.clone().or_else(|| variable("MIGD_SOCKET").map(PathBuf::from));
         if let Some(name) = &self.node {
             let paths = StatePaths::of_lab_node(&if socket.is_none() { qualified(name) } else { name.clone() });

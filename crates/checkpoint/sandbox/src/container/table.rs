@@ -56,7 +56,7 @@ impl Containers {
         self.lock().has_hub
     }
 
-    pub fn note_hub(&self) {
+    pub(crate) fn note_hub(&self) {
         self.lock().has_hub = true;
     }
 

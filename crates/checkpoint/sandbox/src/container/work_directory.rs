@@ -15,7 +15,7 @@ pub struct WorkDirectory {
 }
 
 impl WorkDirectory {
-    pub fn create_in(parent: &Path) -> io::Result<WorkDirectory> {
+    pub(crate) fn create_in(parent: &Path) -> io::Result<WorkDirectory> {
         let numbers = fs::read_dir(parent)?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u64>().ok());
         let name = numbers.max().unwrap_or(0).wrapping_add(1).to_string();
         fs::create_dir(parent.join(&name))?;

@@ -41,7 +41,7 @@ impl Tracers {
     }
 
     /// `None` if other threads keep tracing for this long.
-    pub fn exclude_others(&self, timeout: Duration) -> Option<Exclusive> {
+    pub(crate) fn exclude_others(&self, timeout: Duration) -> Option<Exclusive> {
         let mut state = self.lock();
         state.waiting_pauses += 1;
         let is_taken = |state: &mut State| state.shares > 0 || state.pausing.is_some();

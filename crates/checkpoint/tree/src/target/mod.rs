@@ -57,8 +57,6 @@ use crate::process::{early_threads, exited, unshared};
 use crate::target::vdso_proxy::VdsoProxies;
 use fresh_pages::FreshPages;
 
-pub use resume::CompleteTree;
-
 /// A process tree that is being restored.
 ///
 /// While the job still runs on the source, [`Target::layout`] and [`Target::pages`] build and fill its address spaces.

@@ -32,7 +32,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub use lending::Loan;
-pub use messages::{Move, Observed, Outcome, Peer, Plan, Rejection, RoomRequest, Rules, Stay, Surroundings};
+pub use messages::{Move, Observed, Outcome, Peer, Plan, Rejection, RoomRequest, Rules, Surroundings};
 
 use self::cost::{ASSUMED_BYTES_PER_SECOND, Limits};
 use self::lending::{OwnLoad, Presence};

@@ -1,5 +1,6 @@
 use std::assert_matches;
 
+use super::messages::Stay;
 use super::*;
 use crate::policy::{Motive, PolicyName};
 

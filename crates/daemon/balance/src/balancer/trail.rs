@@ -9,7 +9,7 @@ pub const RETURN_DELAY: Duration = Duration::from_secs(300);
 /// How long a job stays on the node where it started. Its load is known by then.
 pub const FIRST_RESIDENCE: Duration = Duration::from_secs(2);
 /// How long a job stays on a node after a migration. It doubles with each further recent migration.
-pub const RESIDENCE: Duration = Duration::from_secs(10);
+pub(crate) const RESIDENCE: Duration = Duration::from_secs(10);
 /// The number of departures that are remembered.
 const DEPARTURES_MAX: usize = 16;
 

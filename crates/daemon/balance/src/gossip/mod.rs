@@ -183,11 +183,6 @@ impl<R: Clone> Gossip<R> {
         (0..).map(NodeId).take(self.reports.len()).filter_map(move |node| self.get(now, node))
     }
 
-    /// The nodes to which this one currently sends its requests.
-    pub fn partners(&self) -> &[NodeId] {
-        self.partners.all()
-    }
-
     /// The expected mean age of the entries; see [`typical_age`].
     pub fn typical_age(&self) -> Duration {
         typical_age(self.members)

@@ -23,10 +23,6 @@ pub struct Partners {
 }
 
 impl Partners {
-    pub fn all(&self) -> &[NodeId] {
-        &self.nodes
-    }
-
     pub fn remove(&mut self, node: NodeId) {
         self.nodes.retain(|partner| *partner != node);
     }

@@ -141,7 +141,7 @@ impl Host {
     }
 
     /// Whether the job would not have to wait for a CPU.
-    pub fn has_cpus_for(&self, job: &Demand) -> bool {
+    pub(crate) fn has_cpus_for(&self, job: &Demand) -> bool {
         self.runnable + job.cpus <= self.cpus + SLACK
     }
 
@@ -151,7 +151,7 @@ impl Host {
     }
 
     /// The slowdown with an additional job, including MOSIX's threshold.
-    pub fn slowdown_with(&self, job: &Demand) -> f64 {
+    pub(crate) fn slowdown_with(&self, job: &Demand) -> f64 {
         match self.has_cpus_for(job) {
             true => 1.0,
             false => self.per_cpu(self.runnable.as_f64() + THRESHOLD * job.cpus.as_f64()),

@@ -11,4 +11,4 @@ pub(crate) mod single_points;
 mod standby;
 mod volumes;
 
-pub use daemon_node::machine::checks::{Abilities, CHECKS, Check, Machine, Unit, examine, refusal, sort};
+pub use daemon_node::machine::checks::{Check, Machine, examine, refusal, sort};

@@ -24,7 +24,7 @@ use super::{nodes, pods};
 use crate::mirror::Mirror;
 use crate::{CSI_DRIVER, NODE_LABEL};
 
-pub use self::claim::NODE_ANNOTATION;
+pub(crate) use self::claim::NODE_ANNOTATION;
 
 /// The shortest and the longest time between two passes.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{OwnerReference, Time};
 
-pub use self::terms::{Change, Job, Member, Membership, Observed, PodState, Step, Timing, Transfer};
+pub(crate) use self::terms::{Change, Job, Member, Membership, Observed, PodState, Step, Timing, Transfer};
 use super::metadata::REVISION_LABEL;
 use super::resource::{Failure, Phase, Reason, Status};
 use crate::binding::{Binding, Role};

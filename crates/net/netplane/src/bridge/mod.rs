@@ -51,7 +51,7 @@ use socket::{Phase, Socket};
 pub use api::sockets::SocketKey;
 pub use fds::keys::DescriptorKeys;
 pub(super) use fds::keys::Scan;
-pub use image::BridgeImage;
+pub(crate) use image::BridgeImage;
 pub(super) use image::SocketImage;
 pub(super) use image::portable::{Connect, ProgramSocket, socket_error};
 pub(super) use image::queues::Copied;

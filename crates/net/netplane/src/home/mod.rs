@@ -27,7 +27,7 @@ use netstack::{SocketId, Stack};
 pub use connection::HomeConnection;
 pub use relay::Packet;
 pub(super) use remote_stack::RemoteStack;
-pub use remote_stack::RemoteStackImage;
+pub(crate) use remote_stack::RemoteStackImage;
 pub(super) use server::HomeServer;
 pub use state::{HomeState, PeerNode, RelayStats, SharedHomeState};
 

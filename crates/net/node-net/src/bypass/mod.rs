@@ -37,7 +37,7 @@ pub use crate::metrics::{ANNOUNCED_METRIC, OWN_METRIC, PROXY_METRIC, REMOTE_METR
 
 /// The tc filter priority of the programs. An administrator's filters with a lower number run first and can drop
 /// packets.
-pub const PRIORITY: u16 = 7070;
+pub(crate) const PRIORITY: u16 = 7070;
 /// The name that `tc filter show` displays.
 const NAME: &str = "migd";
 

@@ -53,7 +53,6 @@ use sys::net::netlink::{self, Link, Netlink, Network, Route, TcHook};
 
 pub use self::namespace::{KEEPER_COMMAND, keeper_main};
 pub use self::paths::Paths;
-pub use self::programs::TRANSLATED_PORTS;
 use self::programs::{Capture, Hop, Role, host};
 pub use self::rules::PortForward;
 use self::rules::Rules;
@@ -61,7 +60,7 @@ use crate::node_settings::set;
 use crate::{bypass, tunnel};
 
 /// The tc filter priority of the programs, just ahead of those of [`bypass`].
-pub const PRIORITY: u16 = bypass::PRIORITY - 1;
+pub(crate) const PRIORITY: u16 = bypass::PRIORITY - 1;
 /// The names that `tc filter show` displays, on the node's interfaces and on the gateway interface.
 const CAPTURE_NAME: &str = "migd-gateway";
 const FORWARD_NAME: &str = "migd-forward";

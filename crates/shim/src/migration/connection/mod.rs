@@ -6,7 +6,7 @@
 
 pub mod batch;
 pub mod extension;
-pub mod lanes;
+pub(crate) mod lanes;
 mod placers;
 mod send_queue;
 #[cfg(test)]
@@ -34,7 +34,7 @@ use sys::libc;
 use super::counterpart::{self, Counterpart};
 use batch::{Batch, Compressor};
 use send_queue::SendQueue;
-pub use traffic::LaneTraffic;
+pub(crate) use traffic::LaneTraffic;
 use traffic::Traffic;
 
 /// Outgoing frames are buffered up to this size.

@@ -22,5 +22,5 @@ mod serve;
 mod window;
 mod wire;
 
-pub use fetch::Paging;
-pub use serve::PageServer;
+pub(crate) use fetch::Paging;
+pub(crate) use serve::PageServer;

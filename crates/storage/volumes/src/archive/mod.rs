@@ -33,5 +33,4 @@ mod writer;
 pub use copy::{Destination, pack_path};
 pub use error::ArchiveError;
 pub use pack::Packer;
-pub use unpack::Confirm;
 pub use volume::{pack_volumes, unpack_volume};

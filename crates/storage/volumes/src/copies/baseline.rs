@@ -26,7 +26,11 @@ impl Baseline {
 
     /// Returns the non-empty files in `target` that are not known to be old versions of the volume's files, each with
     /// the status of the same path in `source`, the volume's current entries.
-    pub fn unexplained<'a>(&self, source: &'a [Item], target: &[&'a Item]) -> Vec<(&'a Item, Option<&'a Status>)> {
+    pub(crate) fn unexplained<'a>(
+        &self,
+        source: &'a [Item],
+        target: &[&'a Item],
+    ) -> Vec<(&'a Item, Option<&'a Status>)> {
         let source: HashMap<&[u8], &Status> = source.iter().map(|item| (&item.path[..], &item.status)).collect();
         let pairs = || target.iter().map(|item| (*item, source.get(&item.path[..]).copied()));
         let twins = pairs().filter(|(item, ours)| ours.is_some_and(|ours| is_clone(ours, &item.status)));

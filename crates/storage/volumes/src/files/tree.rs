@@ -15,7 +15,7 @@ use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, Stat};
 use rustix::io::Errno;
 
 /// The extended attribute that identifies a copy ([`crate::Mark`]). It is never copied.
-pub const MARK: &str = "trusted.migd.copy";
+pub(crate) const MARK: &str = "trusted.migd.copy";
 /// The prefix of the [`random_name`] of a [staged](is_staged) file.
 pub(crate) const STAGED: &str = ".migd-cp-";
 /// Longest list of extended attributes, and longest value (xattr(7)).

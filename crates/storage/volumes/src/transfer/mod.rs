@@ -57,7 +57,7 @@ use std::time::{Duration, Instant};
 use serde_bytes::ByteBuf;
 
 pub use conflict::Conflict;
-pub use identity::TargetIdentity;
+pub(crate) use identity::TargetIdentity;
 pub use journal::recover;
 pub use receiver::{StandbyEvent, Undecided, serve, serve_standby};
 pub use standby::Backlog;

@@ -106,7 +106,7 @@ impl Transfer {
 
     /// Whether nothing has been sent since the last point. If that includes a round since [`Transfer::prepare_point`],
     /// the point is still current and needs no capture.
-    pub fn is_at_point(&self) -> bool {
+    pub(crate) fn is_at_point(&self) -> bool {
         self.points.changes == Some(self.connection.changes) && self.mirrors.iter().all(|mirror| mirror.is_tracked())
     }
 

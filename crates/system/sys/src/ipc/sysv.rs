@@ -23,7 +23,7 @@ pub struct Permissions {
 }
 
 /// Mode bit of a segment: it is removed after its last detach (SHM_DEST).
-pub const DESTROYED: u32 = 0o1000;
+pub(crate) const DESTROYED: u32 = 0o1000;
 /// Mode bit of a segment: it is locked in memory (SHM_LOCKED).
 pub const LOCKED: u32 = 0o2000;
 const PERMISSION_BITS: u32 = 0o777;
@@ -277,7 +277,7 @@ pub fn make_semaphores(id: i32, permissions: Permissions, values: &[u16]) -> io:
 ///
 /// # Errors
 /// As semctl(2).
-pub fn remove_semaphores(id: i32) -> io::Result<()> {
+pub(crate) fn remove_semaphores(id: i32) -> io::Result<()> {
     // SAFETY: IPC_RMID takes no argument.
     check(unsafe { libc::semctl(id, 0, libc::IPC_RMID) }).map(drop)
 }
@@ -350,7 +350,7 @@ pub fn make_queue(id: i32, permissions: Permissions, capacity: u64, messages: &[
 ///
 /// # Errors
 /// As msgctl(2).
-pub fn remove_queue(id: i32) -> io::Result<()> {
+pub(crate) fn remove_queue(id: i32) -> io::Result<()> {
     // SAFETY: IPC_RMID takes no argument.
     check(unsafe { libc::msgctl(id, libc::IPC_RMID, ptr::null_mut()) }).map(drop)
 }

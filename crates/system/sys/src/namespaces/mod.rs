@@ -152,7 +152,7 @@ pub(crate) fn root_cgroup() -> io::Result<OwnedFd> {
 
 /// Creates a detached mount of a virtual file system, which lives as long as the descriptor. `ENODEV` if the kernel
 /// lacks this type.
-pub fn mount_detached(kind: &CStr) -> io::Result<OwnedFd> {
+pub(crate) fn mount_detached(kind: &CStr) -> io::Result<OwnedFd> {
     // linux/mount.h
     const FSOPEN_CLOEXEC: libc::c_int = 1;
     const FSCONFIG_CMD_CREATE: libc::c_int = 6;

@@ -15,7 +15,7 @@ use nix::sched::{CloneFlags, unshare};
 use crate::{helper_thread, namespaces};
 
 /// Where the files of named namespaces live.
-pub const NETNS_DIRECTORY: &str = "/run/netns";
+pub(crate) const NETNS_DIRECTORY: &str = "/run/netns";
 
 /// A network namespace, held open.
 #[derive(Debug)]

@@ -103,7 +103,7 @@ pub fn kill(pid: Pid, signal: i32) -> io::Result<()> {
 }
 
 /// Sends a signal to one thread (tgkill(2)).
-pub fn tgkill(process: Pid, thread: Pid, signal: i32) -> io::Result<()> {
+pub(crate) fn tgkill(process: Pid, thread: Pid, signal: i32) -> io::Result<()> {
     // SAFETY: tgkill takes three integers.
     check(unsafe { libc::syscall(libc::SYS_tgkill, process.as_raw(), thread.as_raw(), signal) }).map(drop)
 }
@@ -114,7 +114,7 @@ pub fn parent() -> Pid {
 }
 
 /// Terminates the calling process immediately, without destructors or exit handlers (_exit(2)).
-pub fn exit_now(code: i32) -> ! {
+pub(crate) fn exit_now(code: i32) -> ! {
     // SAFETY: _exit doesn't return and runs no code of this process.
     unsafe { libc::_exit(code) }
 }

@@ -26,7 +26,7 @@ pub use dispatch::Dispatch;
 pub use registers::{Register, Registers, restart};
 pub use seized::{Progress, Repair, Seized, back_off, detach_pending};
 pub(crate) use stopped::Call;
-pub use stopped::{RseqConfiguration, Stopped, Waiting};
+pub use stopped::{Stopped, Waiting};
 
 const PTRACE_EVENT_STOP: i32 = 128;
 /// The signal number of a [`Waiting`] thread's stops at the entry and exit of its call (`PTRACE_O_TRACESYSGOOD`).

@@ -18,7 +18,7 @@ pub const COUNTER: &str = "demo:counter";
 /// Key of the value that is downloaded.
 pub const VALUE: &str = "demo:value";
 /// Channel that the idle subscriber listens on.
-pub const CHANNEL: &str = "demo:channel";
+pub(crate) const CHANNEL: &str = "demo:channel";
 /// Bytes of the value that one request fetches. Redis copies a whole reply before it serves another client, so a single
 /// 64 MB GET would stall the others for about 45 ms and hide the effect of the migration. With 1 MiB parts, throughput
 /// is the same and other clients stall for at most 5 ms.

@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context;
 
+pub use report::Report;
 pub use report::longest_operation;
-pub use report::{MoveReport, Report};
 
 /// Arguments of `migd demo`.
 #[derive(Debug, clap::Args)]

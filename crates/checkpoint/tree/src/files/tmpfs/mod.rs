@@ -7,7 +7,6 @@ pub(crate) mod restore;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-pub use checkpoint_model::image::tmpfs::{Details, EntryKind, TmpfsEntry, TmpfsImage};
 pub use checkpoint_sandbox::mounts::tmpfs::devices;
 
 /// A tmpfs whose contents migrate with the job.

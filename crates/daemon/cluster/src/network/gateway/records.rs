@@ -82,7 +82,7 @@ pub async fn initialize(store: &dyn ClusterStore, nat: bool) -> Result<(), Store
 }
 
 #[boxed]
-pub async fn set_nat(store: &dyn ClusterStore, enabled: bool) -> Result<(), StoreError> {
+pub(crate) async fn set_nat(store: &dyn ClusterStore, enabled: bool) -> Result<(), StoreError> {
     store.transact(&Transaction::default().put(NAT_KEY, encode(&Switch { enabled }))).await.map(drop)
 }
 

@@ -117,7 +117,7 @@ impl Unit {
     }
 
     /// The value of a property of the unit.
-    pub fn property(&self, name: &str) -> Option<&str> {
+    pub(crate) fn property(&self, name: &str) -> Option<&str> {
         self.properties.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))
     }
 }

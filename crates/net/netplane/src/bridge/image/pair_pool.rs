@@ -74,7 +74,7 @@ impl SocketPairPool {
     ///
     /// # Errors
     /// socketpair(2) failed, or a key already has a pair.
-    pub fn create_pairs(&mut self, keys: &[SocketKey]) -> io::Result<Vec<OwnedFd>> {
+    pub(crate) fn create_pairs(&mut self, keys: &[SocketKey]) -> io::Result<Vec<OwnedFd>> {
         let count = self.prepared.pairs.len() + self.prepared.sockets.len();
         let keys = &keys[..keys.len().min(self.room.saturating_sub(count))];
         let namespace = self.namespace.as_ref();

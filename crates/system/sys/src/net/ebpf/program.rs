@@ -167,7 +167,7 @@ impl Program {
     }
 
     /// Runs a program that takes no packet, and lets it change its context.
-    pub fn run_on_context(&self, context: &mut [u8]) -> io::Result<i32> {
+    pub(crate) fn run_on_context(&self, context: &mut [u8]) -> io::Result<i32> {
         let (context_len, context) = ([context.len() as u32; 2], [address(context.as_mut_ptr()); 2]);
         let mut run = Run { program: number(&self.0), context, context_len, ..Run::default() };
         // SAFETY: the kernel reads and writes within the context's length.
@@ -175,7 +175,7 @@ impl Program {
     }
 
     /// Starts an iterator, and returns its output. Iterators over tasks visit only `process`, unless that is 0.
-    pub fn iterate(&self, process: i32) -> io::Result<File> {
+    pub(crate) fn iterate(&self, process: i32) -> io::Result<File> {
         // `union bpf_iter_link_info`
         let selection = [0, process, 0, 0];
         let link = [number(&self.0).into(), BPF_TRACE_ITER as u64, address(&selection), size_of_val(&selection) as u64];
@@ -190,12 +190,12 @@ impl Program {
         self.attach(number(&namespace), BPF_SK_LOOKUP)
     }
 
-    pub fn attach_to_setsockopt(&self, cgroup: BorrowedFd<'_>) -> io::Result<Link> {
+    pub(crate) fn attach_to_setsockopt(&self, cgroup: BorrowedFd<'_>) -> io::Result<Link> {
         self.attach(number(cgroup), BPF_CGROUP_SETSOCKOPT)
     }
 
     /// Replaces a cgroup's device filter. The program stays for as long as the cgroup.
-    pub fn attach_to_devices(&self, cgroup: BorrowedFd<'_>) -> io::Result<()> {
+    pub(crate) fn attach_to_devices(&self, cgroup: BorrowedFd<'_>) -> io::Result<()> {
         // SAFETY: the attributes contain no address.
         unsafe { call(BPF_PROG_ATTACH, &mut [number(cgroup), number(&self.0), BPF_CGROUP_DEVICE as u32]) }.map(drop)
     }

@@ -25,9 +25,9 @@ use self::layout::Layout;
 use crate::Pid;
 use crate::net::ebpf::kernel_memory::KernelMemory;
 
-pub use self::iterators::SocketDescriptor;
+pub(crate) use self::iterators::SocketDescriptor;
 pub use self::loopback::{Handshake, Injector, Loopback};
-pub use self::record::{Record, Role, SocketAddress, Variables};
+pub use self::record::{Record, Role, SocketAddress};
 
 /// Checks that this kernel's TCP sockets can migrate.
 ///

@@ -41,7 +41,7 @@ pub use classifiers::TcHook;
 pub use forwarding_filter::ForwardingFilter;
 pub use ipsec::has_ipsec_policies;
 pub use monitor::{Monitor, Notice};
-pub use netfilter::{ActiveChain, Netfilter, SourceNat};
+pub use netfilter::Netfilter;
 pub use nftables::{Chain, Hook, Rule};
 pub use policy_routing::PolicyRoute;
 pub use routes::Path;

@@ -11,8 +11,8 @@ use nix::sys::socket::{MsgFlags, SockProtocol, recv, send, setsockopt, sockopt};
 use super::messages::{
     Request, encode_attribute, find_attribute, octets, parse_attributes, split_messages, terminated, word,
 };
-use super::nftables::{Chain, Hook, Rule, encode_element};
-use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLMSG_ERROR, Netlink, Network, ignore_absent};
+use super::nftables::{Chain, encode_element};
+use super::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLMSG_ERROR, Netlink, ignore_absent};
 
 // linux/netfilter/nfnetlink.h
 const CONNTRACK: u16 = 1 << 8;
@@ -51,17 +51,6 @@ const CTA_TUPLE_IP: u16 = 1;
 /// `IPS_SRC_NAT | IPS_DST_NAT`
 const TRANSLATED: u32 = 1 << 4 | 1 << 5;
 
-/// An SNAT rule for packets from one network to another.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SourceNat {
-    /// The source network.
-    pub from: Network,
-    /// The destination network.
-    pub to: Network,
-    /// The new source address.
-    pub address: IpAddr,
-}
-
 /// A base chain that has a rule or a drop policy, and sees IP packets to or from this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ActiveChain {
@@ -86,17 +75,6 @@ impl Netfilter {
     /// As socket(2) and bind(2).
     pub fn open() -> io::Result<Netfilter> {
         Netlink::open_protocol(SockProtocol::NetlinkNetFilter).map(Netfilter)
-    }
-
-    /// Replaces the IPv4 and IPv6 tables called `name` with these rules, each atomically. A table that would be empty
-    /// is deleted.
-    ///
-    /// # Errors
-    /// The kernel's netlink error.
-    pub fn set_source_nat(&mut self, name: &str, rules: &[SourceNat]) -> io::Result<()> {
-        let rule = |nat: &SourceNat| Rule::default().source(nat.from).destination(nat.to).snat(nat.address, None);
-        let hook = Some(Hook::SourceNat);
-        self.set_tables(name, &[Chain { name: name.to_owned(), hook, rules: rules.iter().map(rule).collect() }])
     }
 
     /// Replaces the IPv4 and IPv6 tables called `name` with these chains, each atomically. A rule goes into the table
@@ -306,6 +284,7 @@ fn connection_of(body: &[u8], direction: u16, addresses: &[IpAddr], translated: 
 
 #[cfg(test)]
 mod tests {
+    use super::super::{Hook, Rule};
     use std::io;
     use std::net::{TcpListener, TcpStream};
     use std::time::{Duration, Instant};
@@ -344,22 +323,27 @@ mod tests {
                 }
                 netlink.wait_for_addresses().unwrap();
                 let source = if address.is_ipv4() { ("127.0.0.0".parse().unwrap(), 9) } else { (server, 127) };
-                let rule = SourceNat { from: source, to: (server, whole), address };
-                netfilter.set_source_nat("test", &[rule]).unwrap();
-                netfilter.set_source_nat("test", &[rule]).unwrap();
+                let translate = |to| {
+                    [Chain::new(
+                        "test",
+                        Some(Hook::SourceNat),
+                        vec![Rule::default().source(source).destination((to, whole)).snat(address, None)],
+                    )]
+                };
+                netfilter.set_tables("test", &translate(server)).unwrap();
+                netfilter.set_tables("test", &translate(server)).unwrap();
                 let listener = TcpListener::bind((server, 0)).unwrap();
                 let client = connect(&listener);
                 assert_eq!(listener.accept().unwrap().1.ip(), address);
                 assert_eq!(netfilter.delete_conntrack_entries(&[server]).unwrap(), 0);
                 drop(client);
-                let other = SourceNat { to: (address, whole), ..rule };
-                netfilter.set_source_nat("test", &[other]).unwrap();
+                netfilter.set_tables("test", &translate(address)).unwrap();
                 let _client = connect(&listener);
                 assert_ne!(listener.accept().unwrap().1.ip(), address);
                 assert_eq!(netfilter.delete_conntrack_entries(&[server]).unwrap(), 1);
                 assert_eq!(netfilter.delete_conntrack_entries(&[server]).unwrap(), 0);
                 assert!(netfilter.has_table("test", server).unwrap());
-                netfilter.set_source_nat("test", &[]).unwrap();
+                netfilter.set_tables("test", &[]).unwrap();
                 assert!(!netfilter.has_table("test", server).unwrap());
             }
         });
