@@ -4,10 +4,10 @@ use std::io::{self, Read};
 
 use crate::signals::uninterrupted;
 
-/// An endless stream of bytes, the same for the same seed.
+/// An endless stream of bytes, the same for the same seed (xorshift64*). `tests/programs/remote.py` makes the same.
 #[derive(Debug, Clone)]
 pub struct Pattern {
-    random: fastrand::Rng,
+    state: u64,
     word: [u8; 8],
     used: usize,
     position: u64,
@@ -17,7 +17,7 @@ impl Pattern {
     /// The stream of this seed from its start.
     #[must_use]
     pub fn new(seed: u64) -> Pattern {
-        Pattern { random: fastrand::Rng::with_seed(seed), word: [0; 8], used: 8, position: 0 }
+        Pattern { state: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1, word: [0; 8], used: 8, position: 0 }
     }
 
     /// Puts the next bytes into `buffer`.
@@ -73,7 +73,10 @@ impl Pattern {
 
     fn next(&mut self) -> u8 {
         if self.used == 8 {
-            self.word = self.random.u64(..).to_le_bytes();
+            self.state ^= self.state >> 12;
+            self.state ^= self.state << 25;
+            self.state ^= self.state >> 27;
+            self.word = self.state.wrapping_mul(0x2545_f491_4f6c_dd1d).to_le_bytes();
             self.used = 0;
         }
         let byte = self.word[self.used];
