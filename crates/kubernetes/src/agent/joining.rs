@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use serde_json::{Value, json};
 
-use super::roster::{Roster, SECRET, Standing, StoredRoster};
+use super::roster::{NameState, Roster, SECRET, StoredRoster};
 use super::{daemon, installation, machine};
 use crate::paths::STATE;
 
@@ -50,13 +50,13 @@ enum Step {
     Continue,
 }
 
-fn next_step(past: Past, standing: Option<Standing>, has_other_members: bool) -> Step {
+fn next_step(past: Past, standing: Option<NameState>, has_other_members: bool) -> Step {
     match (past, standing) {
         (Past::NeverJoined, _) if !has_other_members => Step::Found,
         (Past::NeverJoined, None) => Step::Join,
         (Past::NeverJoined, Some(_)) => Step::FreeName,
-        (_, Some(Standing::Leaving)) | (Past::Recreated, None) => Step::Reset,
-        (Past::Joined, None) | (_, Some(Standing::Member)) => Step::Continue,
+        (_, Some(NameState::Leaving)) | (Past::Recreated, None) => Step::Reset,
+        (Past::Joined, None) | (_, Some(NameState::Member)) => Step::Continue,
     }
 }
 
@@ -81,7 +81,7 @@ pub async fn advance(
     match next_step(past, stored.roster.nodes.get(node.name).copied(), other.is_some()) {
         Step::Found => {
             ensure!(node.may_found, "no node with the label of store.nodeLabel has founded the cluster");
-            let nodes = [(node.name.to_owned(), Standing::Member)].into();
+            let nodes = [(node.name.to_owned(), NameState::Member)].into();
             stored.change(|roster| *roster = Roster { nodes, ..Roster::default() }).await?;
             bootstrap([
                 ("create", json!(true)),
@@ -96,7 +96,7 @@ pub async fn advance(
             bootstrap([("join", json!(invitation.peer)), ("token", json!(invitation.token))]).await?;
         }
         Step::FreeName => {
-            stored.set(node.name, Some(Standing::Leaving)).await?;
+            stored.set(node.name, Some(NameState::Leaving)).await?;
             bail!("the cluster has not yet forgotten the former machine of this name");
         }
         Step::Reset => {
@@ -118,7 +118,7 @@ pub async fn advance(
     }
     let enroll = |roster: &mut Roster| {
         roster.cluster = Some(cluster.clone());
-        roster.nodes.insert(node.name.to_owned(), Standing::Member);
+        roster.nodes.insert(node.name.to_owned(), NameState::Member);
     };
     stored.change(enroll).await?;
     if uid.as_deref() != Some(node.uid.as_bytes()) {
@@ -135,7 +135,7 @@ fn uid_file() -> std::path::PathBuf {
 /// A member whose Node still exists. Without one, the cluster is gone.
 async fn other_member(roster: &Roster, own: &str, nodes: &Api<Node>) -> anyhow::Result<Option<String>> {
     for (name, standing) in &roster.nodes {
-        if name != own && *standing == Standing::Member && nodes.get_metadata_opt(name).await?.is_some() {
+        if name != own && *standing == NameState::Member && nodes.get_metadata_opt(name).await?.is_some() {
             return Ok(Some(name.clone()));
         }
     }
@@ -154,7 +154,7 @@ async fn bootstrap<const N: usize>(options: [(&str, Value); N]) -> anyhow::Resul
 
 #[cfg(test)]
 mod tests {
-    use super::Standing::{Leaving, Member};
+    use super::NameState::{Leaving, Member};
     use super::*;
 
     #[test]

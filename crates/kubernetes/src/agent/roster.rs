@@ -21,14 +21,14 @@ const KEY: &str = "roster.json";
 pub struct Roster {
     /// The cluster's ID, once its founder has created it.
     pub cluster: Option<String>,
-    pub nodes: BTreeMap<String, Standing>,
+    pub nodes: BTreeMap<String, NameState>,
     pub invitation: Option<Invitation>,
 }
 
 /// The state of a node's name in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Standing {
+pub enum NameState {
     /// The node has joined, or is founding the cluster.
     Member,
     /// The node will be forgotten. This is never revoked; the entry is removed once the name is free.
@@ -74,7 +74,7 @@ impl StoredRoster {
     }
 
     /// Sets or removes a node's entry.
-    pub async fn set(&mut self, node: &str, standing: Option<Standing>) -> anyhow::Result<()> {
+    pub async fn set(&mut self, node: &str, standing: Option<NameState>) -> anyhow::Result<()> {
         self.change(|roster| {
             roster.nodes.remove(node);
             roster.nodes.extend(standing.map(|standing| (node.to_owned(), standing)));

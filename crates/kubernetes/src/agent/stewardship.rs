@@ -10,7 +10,7 @@ use api::{Client, ClientError, DaemonStatus, ErrorKind, NodeView, StoreHealth, r
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 
-use super::roster::{Invitation, Standing, StoredRoster};
+use super::roster::{Invitation, NameState, StoredRoster};
 
 /// The lifetime of a join token. It is replaced after half of that.
 const TOKEN_LIFETIME_S: u64 = 3600;
@@ -46,12 +46,12 @@ impl Stewardship {
             if !is_steward && lost_store.is_none_or(|node| node.name != name) {
                 continue;
             }
-            if stored.roster.nodes.get(&name) != Some(&Standing::Leaving)
+            if stored.roster.nodes.get(&name) != Some(&NameState::Leaving)
                 && nodes.get_metadata_opt(&name).await?.is_some()
             {
                 continue;
             }
-            stored.set(&name, Some(Standing::Leaving)).await?;
+            stored.set(&name, Some(NameState::Leaving)).await?;
             if !is_steward {
                 daemon.call(&request::TakeOverStore::new(Some(name.clone()))).await?;
             }

@@ -3,7 +3,7 @@
 use api::Transport::Tcp;
 use api::{NetworkPolicy, PolicyRule, ServicePort, ServiceTable};
 
-use super::roster::{Roster, Standing};
+use super::roster::{NameState, Roster};
 use crate::fixtures::{directories, stored};
 use crate::paths::NodeSettings;
 
@@ -11,7 +11,7 @@ use crate::paths::NodeSettings;
 fn the_roster_is_read() {
     for roster in stored::<Roster>("roster") {
         assert_eq!(roster.cluster.unwrap(), "0123456789abcdef");
-        assert_eq!(roster.nodes, [("a".to_owned(), Standing::Member), ("b".to_owned(), Standing::Leaving)].into());
+        assert_eq!(roster.nodes, [("a".to_owned(), NameState::Member), ("b".to_owned(), NameState::Leaving)].into());
         let invitation = roster.invitation.unwrap();
         assert_eq!(
             [invitation.peer.to_string(), invitation.token, invitation.token_id],

@@ -20,11 +20,11 @@ pub struct Transfers {
     daemon: Client,
     per_node: usize,
     slots: Mutex<HashMap<String, Arc<Semaphore>>>,
-    entries: Mutex<HashMap<Key, Entry>>,
+    entries: Mutex<HashMap<Key, Tracked>>,
 }
 
 #[derive(Default)]
-struct Entry {
+struct Tracked {
     state: Transfer,
     downtime_us: Option<u64>,
     dequeue: Arc<Notify>,
@@ -50,7 +50,7 @@ impl Transfers {
 
     /// Migrates a job as soon as node `from` has a free slot.
     pub fn start(self: &Arc<Self>, key: Key, job: String, from: &str, to: String) {
-        let entry = Entry { state: Transfer::Busy { to: to.clone() }, ..Entry::default() };
+        let entry = Tracked { state: Transfer::Busy { to: to.clone() }, ..Tracked::default() };
         let (this, dequeue) = (Arc::clone(self), Arc::clone(&entry.dequeue));
         lock(&self.entries).insert(key.clone(), entry);
         let new_slots = || Arc::new(Semaphore::new(self.per_node));

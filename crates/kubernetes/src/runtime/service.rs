@@ -41,11 +41,11 @@ pub struct Service {
     events: Events,
     pod: OnceLock<Arc<Pod>>,
     /// By the IDs of their container and their command. That of a main process is empty.
-    processes: Mutex<HashMap<(String, String), Arc<Entry>>>,
+    processes: Mutex<HashMap<(String, String), Arc<TaskProcess>>>,
 }
 
 /// A container's main process, or a further command.
-struct Entry {
+struct TaskProcess {
     container: Arc<Container>,
     bundle: String,
     stdio: stdio::Paths,
@@ -56,7 +56,7 @@ struct Entry {
     phase: watch::Sender<Phase>,
 }
 
-impl Entry {
+impl TaskProcess {
     fn exit(&self) -> Option<Exit> {
         if let Phase::Exited(exit) = *self.phase.borrow() { Some(exit) } else { None }
     }
@@ -74,7 +74,7 @@ impl Service {
         Service { containerd, exit, events, pod: OnceLock::new(), processes: Mutex::default() }
     }
 
-    fn entry(&self, id: &str, exec_id: &str) -> Result<Arc<Entry>, Error> {
+    fn entry(&self, id: &str, exec_id: &str) -> Result<Arc<TaskProcess>, Error> {
         let found = lock(&self.processes).get(&(id.to_owned(), exec_id.to_owned())).cloned();
         found.ok_or_else(|| Error::NotFoundError(format!("process {id} {exec_id}")))
     }
@@ -116,7 +116,7 @@ impl Service {
         Ok(Container::new(pod, name.map(str::to_owned), request.id.clone(), translation))
     }
 
-    async fn start_entry(&self, request: StartRequest, entry: Arc<Entry>) -> anyhow::Result<()> {
+    async fn start_entry(&self, request: StartRequest, entry: Arc<TaskProcess>) -> anyhow::Result<()> {
         let (input, outputs, holder) = entry.stdio.open().await?;
         *lock(&entry.input_holder) = holder;
         let (container, events, container_id) = (Arc::clone(&entry.container), self.events.clone(), request.id);
@@ -148,7 +148,8 @@ impl Task for Service {
         let container = Arc::new(self.create_container(&request).await.map_err(failure)?);
         let CreateTaskRequest { id, bundle, terminal, stdin, stdout, stderr, .. } = request;
         let (stdio, phase) = (stdio::Paths { stdin, stdout, stderr, terminal }, container.phase.clone());
-        let entry = Entry { container, bundle: bundle.clone(), stdio, input_holder: None.into(), command: None, phase };
+        let entry =
+            TaskProcess { container, bundle: bundle.clone(), stdio, input_holder: None.into(), command: None, phase };
         lock(&self.processes).insert((id.clone(), String::new()), Arc::new(entry));
         self.events.publish(TaskCreate { container_id: id, bundle, pid: pid(), ..Default::default() }).await;
         Ok(CreateTaskResponse { pid: pid(), ..Default::default() })
@@ -157,7 +158,7 @@ impl Task for Service {
     async fn exec(&self, _: &TtrpcContext, request: ExecProcessRequest) -> TtrpcResult<Empty> {
         let ExecProcessRequest { id, exec_id, terminal, stdin, stdout, stderr, spec, .. } = request;
         let (main, process) = (self.entry(&id, "")?, serde_json::from_slice(&spec.value).map_err(Error::from)?);
-        let entry = Entry {
+        let entry = TaskProcess {
             container: Arc::clone(&main.container),
             bundle: main.bundle.clone(),
             stdio: stdio::Paths { stdin, stdout, stderr, terminal },

@@ -29,7 +29,7 @@ pub struct Findings {
 
 /// Whether the volume of a claim can follow its pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Claim {
+pub enum Mobility {
     /// It is migd's.
     Own,
     /// It is ReadWriteMany.
@@ -55,7 +55,7 @@ impl Findings {
 }
 
 /// Checks a pod whose hooks have been rewritten. `claims` lacks the ones that don't exist yet.
-pub fn check(pod: &Pod, claims: &BTreeMap<String, Claim>) -> Findings {
+pub fn check(pod: &Pod, claims: &BTreeMap<String, Mobility>) -> Findings {
     let mut findings = Findings::default();
     let Some(spec) = &pod.spec else { return findings };
     let containers = all_containers(spec);
@@ -157,7 +157,7 @@ fn check_volume(
     findings: &mut Findings,
     volume: &Volume,
     containers: &[Container],
-    claims: &BTreeMap<String, Claim>,
+    claims: &BTreeMap<String, Mobility>,
     settings: &PodSettings,
 ) {
     let name = &volume.name;
@@ -180,9 +180,9 @@ fn check_volume(
         Volume { image: Some(_), .. } => Some("an image volume"),
         Volume { ephemeral: Some(_), .. } => Some("an ephemeral claim, which is deleted with the first Pod object"),
         Volume { persistent_volume_claim: Some(source), .. } => match claims.get(&source.claim_name) {
-            Some(Claim::Own | Claim::Writable) => None,
-            Some(Claim::ReadOnly) => (is_written && source.read_only != Some(true)).then_some(unshared),
-            Some(Claim::SingleNode) => Some("another driver's ReadWriteOnce claim; use migd's StorageClass"),
+            Some(Mobility::Own | Mobility::Writable) => None,
+            Some(Mobility::ReadOnly) => (is_written && source.read_only != Some(true)).then_some(unshared),
+            Some(Mobility::SingleNode) => Some("another driver's ReadWriteOnce claim; use migd's StorageClass"),
             None => {
                 let claim = &source.claim_name;
                 findings.warnings.push(format!("claim {claim} doesn't exist yet; it must be migd's or ReadWriteMany"));
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     fn check_spec(spec: &Value) -> Findings {
-        let claims = [("ours", Claim::Writable), ("archive", Claim::ReadOnly), ("disk", Claim::SingleNode)];
+        let claims = [("ours", Mobility::Writable), ("archive", Mobility::ReadOnly), ("disk", Mobility::SingleNode)];
         let claims = claims.map(|(name, claim)| (name.to_owned(), claim)).into();
         check(&serde_json::from_value(json!({ "spec": spec })).unwrap(), &claims)
     }

@@ -8,7 +8,7 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 
 use super::eviction::{Policy, Rules};
-use super::support::{self, Claim, Findings};
+use super::support::{self, Findings, Mobility};
 use crate::CSI_DRIVER;
 use crate::controller::metadata::POLICY_ANNOTATION;
 use crate::controller::plan;
@@ -56,7 +56,7 @@ pub async fn claims(
     kube: &kube::Client,
     namespace: &str,
     spec: Option<&PodSpec>,
-) -> kube::Result<BTreeMap<String, Claim>> {
+) -> kube::Result<BTreeMap<String, Mobility>> {
     let mut claims = BTreeMap::new();
     for name in Vec::from_iter(pods::claims(spec)) {
         if let Some(claim) = Api::namespaced(kube.clone(), namespace).get_opt(name).await? {
@@ -76,7 +76,7 @@ fn conflict(service: &Service, labels: &BTreeMap<String, String>) -> Option<Stri
     selects.then(|| format!("{kind}TrafficPolicy: Local in Service {}, which selects its pods", service.name_any()))
 }
 
-async fn classify(kube: &kube::Client, claim: PersistentVolumeClaim) -> kube::Result<Claim> {
+async fn classify(kube: &kube::Client, claim: PersistentVolumeClaim) -> kube::Result<Mobility> {
     let spec = claim.spec.unwrap_or_default();
     let driver = match (spec.volume_name, spec.storage_class_name.filter(|class| !class.is_empty())) {
         (Some(volume), _) => {
@@ -88,12 +88,12 @@ async fn classify(kube: &kube::Client, claim: PersistentVolumeClaim) -> kube::Re
     };
     let allows = |mode: &str| spec.access_modes.iter().flatten().any(|allowed| allowed == mode);
     Ok(if driver.as_deref() == Some(CSI_DRIVER) {
-        Claim::Own
+        Mobility::Own
     } else if allows("ReadWriteMany") {
-        Claim::Writable
+        Mobility::Writable
     } else if allows("ReadOnlyMany") {
-        Claim::ReadOnly
+        Mobility::ReadOnly
     } else {
-        Claim::SingleNode
+        Mobility::SingleNode
     })
 }
