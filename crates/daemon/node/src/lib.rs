@@ -13,7 +13,7 @@
 //! | [`topology`] | computes tunnels, carriers and the exit node |
 //! | [`obstacles`] | the reasons why a job can't go to a node, with their remedies |
 //! | [`release`] | which daemons and shims this release works with |
-//! | `stored` | converts the files and records of earlier releases |
+//! | [`stored`] | converts the files and records of earlier releases |
 //! | [`timing`] | the intervals of leases, heartbeats and probes |
 //! | [`state_dir`], [`ids`], [`systemd`], [`task`], [`truncate`] | small helpers |
 

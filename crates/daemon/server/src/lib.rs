@@ -13,6 +13,7 @@
 //! | [`doctor`] | the checks of `migd doctor` |
 //! | [`membership`] | joining the cluster, heartbeats, removing nodes, addresses, backups |
 //! | [`configuration`] | command-line options and the configuration file |
+//! | [`stored`] | takes over the state directories of earlier releases |
 //! | [`logging`] | the log on standard error |
 //!
 //! The lower layers are internal crates in this crate's directory. Their async functions that other crates call are
