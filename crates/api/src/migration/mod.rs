@@ -71,9 +71,9 @@ pub struct Obstacle {
 impl Obstacle {
     /// The code of a migration that was cancelled.
     pub const CANCELLED: &str = "cancelled";
-    /// The code of a migration that exceeded [`MigrationLimits::timeout`].
+    /// The code of a migration that exceeded [`crate::MigrationLimits::timeout`].
     pub const TIME_LIMIT: &str = "time_limit";
-    /// The code of a migration that would exceed [`MigrationLimits::max_downtime`].
+    /// The code of a migration that would exceed [`crate::MigrationLimits::max_downtime`].
     pub const DOWNTIME_LIMIT: &str = "downtime_limit";
     /// The code of a job that can't migrate again until its last post-copy migration has ended.
     pub const POST_COPY_PENDING: &str = "post_copy_pending";
@@ -358,7 +358,7 @@ pub struct Survey {
     pub memory_bytes: u64,
     /// The part of that memory that its TCP connections hold.
     pub socket_memory_bytes: u64,
-    /// Whether the shim applies [`MigrationLimits`], and can predict and cancel a migration.
+    /// Whether the shim applies [`crate::MigrationLimits`], and can predict and cancel a migration.
     pub applies_limits: bool,
     /// Whether the job has published ports, access rules or translated connections.
     pub has_network_rules: bool,

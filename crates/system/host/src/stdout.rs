@@ -22,7 +22,7 @@ pub fn print(text: &str) -> io::Result<()> {
     print_raw(&sanitize_lines(text))
 }
 
-/// Like [`print`], for text that has control characters on purpose. The caller sanitizes its untrusted parts.
+/// Like [`print()`], for text that has control characters on purpose. The caller sanitizes its untrusted parts.
 ///
 /// # Errors
 /// When standard output can't be written.

@@ -449,7 +449,7 @@ impl Drop for Lab {
 /// Sends one request to the daemon at `control` and blocks for the response. Must not be called in an async runtime.
 ///
 /// # Errors
-/// As [`Client::request`].
+/// As [`Client::call`].
 pub fn call<Q: Request>(control: &Path, request: &Q) -> anyhow::Result<Q::Response> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(Client::new(control).call(request))?)

@@ -59,7 +59,7 @@ impl BriefStops {
             .awaiting_reads(move |process| waits.await_reads(process).map_err(io::Error::other))
     }
 
-    /// See [`checkpoint_memory::Inject`].
+    /// See `Inject`.
     pub fn inject(&self, process: TrackedProcess) -> io::Result<Option<OwnedFd>> {
         let stop = self.stop(process.process).map_err(io::Error::other)?;
         let all = &mut stop.borrow_mut();

@@ -6,7 +6,7 @@
 //! | [`query`] | a job's details, and queries to its shim |
 //! | [`upgrade`] | `migd upgrade` and `migd restart` |
 //! | [`convert`] | `migd volume convert` |
-//! | [`revert`] | `migd volume revert` |
+//! | [`mod@revert`] | `migd volume revert` |
 
 pub(crate) mod convert;
 pub mod query;

@@ -1,4 +1,4 @@
-//! Finds problems that prevent or degrade migd, each with a remedy: [`CHECKS`] on a machine, and others in its cluster.
+//! Finds problems that prevent or degrade migd, each with a remedy: `CHECKS` on a machine, and others in its cluster.
 
 pub(crate) mod cluster;
 mod dns;

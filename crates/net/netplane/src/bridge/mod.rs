@@ -131,7 +131,7 @@ pub(super) struct Bridge {
     processes: Processes,
     /// `None` if closes can't be detected (no /proc). Programs then get the pair's end immediately.
     natives: Option<Natives>,
-    /// The listeners whose entry in the kernel's table can change without an event: see [`listing`].
+    /// The listeners whose entry in the kernel's table can change without an event: see `listing`.
     unsettled_listeners: FxHashSet<SocketKey>,
     /// Tracks whether the stack's packets must be mirrored to the job's packet sockets.
     pub(super) packet_sockets: PacketSocketTracker,

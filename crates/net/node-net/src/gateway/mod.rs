@@ -18,7 +18,7 @@
 //! | packet | receiver |
 //! | --- | --- |
 //! | to a published port | the gateway |
-//! | to one of the [`TRANSLATED_PORTS`], unless a socket of the node matches | the gateway |
+//! | to one of the [`programs::TRANSLATED_PORTS`], unless a socket of the node matches | the gateway |
 //! | an ICMP error or echo reply, or a fragment without ports that isn't from another node | both |
 //! | from a job on another node to the outside, marked with a hop limit of 77 | the gateway |
 //! | any other | the node |

@@ -19,7 +19,7 @@ pub const SLEEPERS: u32 = u32::MAX - 4;
 pub const BASELINE: u32 = u32::MAX - 5;
 /// See [`checkpoint::Source::signal_actions`].
 pub const SIGNAL_ACTIONS: u32 = u32::MAX - 6;
-/// The data in the queues of sockets: see [`netplane::QueueBatch`].
+/// The data in the queues of sockets: see `QueueBatch`.
 pub const QUEUED_DATA: u32 = u32::MAX - 7;
 /// From the target, without data: see [`crate::migration::heartbeat`]. The source's state machine never sees it.
 pub const HEARTBEAT: u32 = u32::MAX - 8;

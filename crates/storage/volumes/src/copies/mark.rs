@@ -34,7 +34,7 @@ pub struct Mark {
     /// The point in time of a stale copy's content, which is earlier than `since`. It isn't sent to other nodes.
     #[serde(skip)]
     as_of: Option<Time>,
-    /// The [digest](digest) of the marked directory, if any later change to the stale copy makes it unusable. It isn't sent to
+    /// The [digest] of the marked directory, if any later change to the stale copy makes it unusable. It isn't sent to
     /// other nodes.
     #[serde(skip)]
     pub(crate) seal: Option<String>,

@@ -18,7 +18,7 @@ pub struct Permissions {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Mode bits, for shared memory with [`DESTROYED`] and [`LOCKED`].
+    /// Mode bits, for shared memory with `DESTROYED` and [`LOCKED`].
     pub mode: u32,
 }
 
@@ -187,7 +187,7 @@ fn make_segment_with(id: i32, permissions: Permissions, bytes: u64, flags: i32) 
     chosen("shared memory", id, got, remove_segment)
 }
 
-/// Sets a segment's owner and mode, and applies [`LOCKED`] and [`DESTROYED`] if the mode has them.
+/// Sets a segment's owner and mode, and applies [`LOCKED`] and `DESTROYED` if the mode has them.
 ///
 /// # Errors
 /// As shmctl(2).

@@ -35,7 +35,7 @@ pub fn become_subreaper() -> io::Result<()> {
 }
 
 impl Launch {
-    /// Like [`Launch::start_with`]. The program also gets `descriptors`, numbered from 3, and the variables `LISTEN_FDS`
+    /// Like [`Launch::spawn`]. The program also gets `descriptors`, numbered from 3, and the variables `LISTEN_FDS`
     /// and `LISTEN_PID`. The caller must be single-threaded.
     pub fn start_activated(
         self,

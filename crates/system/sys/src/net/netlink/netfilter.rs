@@ -128,7 +128,7 @@ impl Netfilter {
         self.exists(request)
     }
 
-    /// Whether [`Rule::record`] has added `key` to a set in the table for the family of `address`.
+    /// Whether [`super::Rule::record`] has added `key` to a set in the table for the family of `address`.
     ///
     /// # Errors
     /// The kernel's netlink error.
