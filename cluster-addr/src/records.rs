@@ -67,7 +67,7 @@ pub const IN_FILE: &str = "@file";
 const RECORD_CAPACITY: usize = 256;
 
 /// The ID of a job: 96 random bits as 24 hexadecimal digits. No other job ever gets it.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JobId([u8; 24]);
 
 impl JobId {
@@ -104,7 +104,7 @@ impl fmt::Debug for JobId {
 
 impl fmt::Display for JobId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
+        f.pad(self.as_str())
     }
 }
 

@@ -29,7 +29,7 @@ pub fn run(fixture: &Fixture, cases: &[Case]) {
             failed.push(name);
         }
         for job in fixture.lab.jobs("A").unwrap_or_else(|error| panic!("{error:#}")) {
-            let _ = fixture.migd_output("A", &["rm", "-f", &job.id]);
+            let _ = fixture.migd_output("A", &["rm", "-f", &job.id.to_string()]);
         }
         fixture.lab.layout().nodes.iter().for_each(|node| fixture.wait_until_empty(&node.name));
         eprintln!("case {name} took {:.1?}", began.elapsed());

@@ -147,7 +147,7 @@ impl Cluster {
                 let unchanged = Expect::value(encode(reservation));
                 transaction = transaction.expect(reservation_key(&reservation.name), unchanged);
             }
-            let held = encode(&AddressRecord::Held { job: job.id.clone() });
+            let held = encode(&AddressRecord::Held { job: job.id });
             transaction = self.with_assignments(transaction, &assignments, &held);
             let companion = companion(&record);
             let is_fenced_by_caller = record.owner.epoch > 1 && !companion.conditions.is_empty();
@@ -209,7 +209,7 @@ impl Cluster {
             IpAddr::V4(_) => None,
         });
         Some(JobRecord {
-            id: job.id.clone(),
+            id: job.id,
             name: job.name.clone(),
             address,
             address6,
@@ -488,9 +488,9 @@ impl Cluster {
             let Some(UnconfirmedWrite { record, assignments }) = self.state().unconfirmed.last().cloned() else {
                 return Ok(());
             };
-            let id = record.id.clone();
+            let id = record.id;
             // The old transaction may still be in flight. Fence it by changing the records that it expects.
-            let quarantined = encode(&AddressRecord::Resting { last: Some(record.id.clone()) });
+            let quarantined = encode(&AddressRecord::Resting { last: Some(record.id) });
             let mut fence = Transaction::default().expect(job_key(&record.id), Expect::Absent);
             // Reserved addresses are fenced by incrementing the reservation's generation instead.
             let is_reserved = |assignment: &&Assignment| {
@@ -676,7 +676,7 @@ impl Cluster {
             for address in record.addresses() {
                 let after = match &record.reservation {
                     Some(name) if kept.contains(&address) => AddressRecord::Reserved { name: name.clone() },
-                    _ => AddressRecord::Resting { last: Some(record.id.clone()) },
+                    _ => AddressRecord::Resting { last: Some(record.id) },
                 };
                 release = release.put(address_key(address), encode(&after));
             }

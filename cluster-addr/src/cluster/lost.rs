@@ -97,7 +97,7 @@ impl Cluster {
                 Err(error) => return Err(error),
             }
         }
-        let quarantined = encode(&AddressRecord::Resting { last: Some(lost.job.id.clone()) });
+        let quarantined = encode(&AddressRecord::Resting { last: Some(lost.job.id) });
         let mut assignments = Vec::new();
         for address in lost.job.addresses() {
             let found = self.store.get(&address_key(address)).await?;

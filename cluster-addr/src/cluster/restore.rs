@@ -77,7 +77,7 @@ impl Cluster {
                     Some(AddressRecord::Reserved { name }) => record.reservation = Some(name),
                     Some(AddressRecord::Held { .. } | AddressRecord::Resting { .. }) | None => {}
                 }
-                let held = encode(&AddressRecord::Held { job: job.id.clone() });
+                let held = encode(&AddressRecord::Held { job: job.id });
                 transaction = transaction.expect(&key, unchanged(found.as_ref())).put(&key, held);
             }
             let encoded = match &stored {

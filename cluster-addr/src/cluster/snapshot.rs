@@ -193,7 +193,7 @@ impl Snapshot {
                 }
             } else if key.starts_with(JOBS) {
                 let job: JobRecord = decode(key, value)?;
-                snapshot.jobs.insert(job.id.clone(), job);
+                snapshot.jobs.insert(job.id, job);
             } else if let Some(name) = key.strip_prefix(CLAIMED_NAMES) {
                 snapshot.names.insert(name.to_owned(), (decode(key, value)?, revision));
             } else if let Some(name) = key.strip_prefix(RESERVATIONS) {
@@ -302,7 +302,7 @@ impl Snapshot {
             let id = job.id.to_string();
             for address in job.addresses() {
                 let recorded = self.addresses.get(&address).map(|(record, _)| record);
-                if recorded != Some(&AddressRecord::Held { job: job.id.clone() }) {
+                if recorded != Some(&AddressRecord::Held { job: job.id }) {
                     findings.push(Finding::Unrecorded { address, job: id.clone() });
                 }
             }

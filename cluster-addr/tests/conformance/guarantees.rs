@@ -240,7 +240,7 @@ pub async fn epochs_never_go_back(host: &mut impl Host) {
     let handle = host.handle().await;
     let cluster = Cluster::create(Arc::clone(&handle), "test".into(), &prefix, node("a")).await.expect("a cluster");
     let id = cluster_addr::JobId::from_entropy([7; 12]);
-    let job = NewJob { id: id.clone(), name: "job".into(), command: vec![], started_ms: 0, wanted: AddressChoice::Any };
+    let job = NewJob { id, name: "job".into(), command: vec![], started_ms: 0, wanted: AddressChoice::Any };
     let record = cluster.create_job(job).await.expect("created");
     drop((cluster, handle));
     let (mut won, mut owner) = (0, record.owner.clone());
@@ -250,7 +250,7 @@ pub async fn epochs_never_go_back(host: &mut impl Host) {
         let mut tasks = tokio::task::JoinSet::new();
         for name in ["a", "b"] {
             let cluster = Cluster::open(host.handle().await, node(name)).await.expect("joined");
-            let (id, known) = (id.clone(), record.clone());
+            let (id, known) = (id, record.clone());
             tasks.spawn(async move {
                 let mut wins = Vec::new();
                 for _ in 0..20 {

@@ -141,21 +141,21 @@ impl History {
             && let Some(job) = &after
         {
             for address in job.addresses() {
-                let (job, reservation) = (job.id.clone(), job.reservation.clone());
+                let (job, reservation) = (job.id, job.reservation.clone());
                 self.note(at, Event::Taken { address, job, reservation });
             }
         }
         match after {
             Some(job) => {
                 if before.is_none_or(|before| before.owner != job.owner) {
-                    self.note(at, Event::Owned { job: job.id.clone(), owner: job.owner.clone() });
+                    self.note(at, Event::Owned { job: job.id, owner: job.owner.clone() });
                 }
                 self.jobs.insert(change.key.clone(), job);
             }
             None => {
                 for job in before.into_iter() {
                     for address in job.addresses() {
-                        self.note(at, Event::Freed { address, job: job.id.clone() });
+                        self.note(at, Event::Freed { address, job: job.id });
                     }
                 }
             }
@@ -186,17 +186,17 @@ impl History {
             match event {
                 Event::Taken { address, job, reservation } => {
                     if let Some((holder, _)) = held.get(address) {
-                        let (holder, taker) = (holder.clone(), job.clone());
+                        let (holder, taker) = (*holder, *job);
                         violations.push(Violation::HeldTwice { address: *address, holder, taker });
                     }
                     if let Some((since, of)) = freed.get(address) {
                         let elapsed = at.saturating_sub(*since);
                         if elapsed < quarantine && (of.is_none() || of != reservation) {
-                            let taker = job.clone();
+                            let taker = *job;
                             violations.push(Violation::ReusedTooSoon { address: *address, taker, elapsed });
                         }
                     }
-                    held.insert(*address, (job.clone(), reservation.clone()));
+                    held.insert(*address, (*job, reservation.clone()));
                 }
                 Event::Freed { address, job } => match held.remove(address) {
                     Some((holder, reservation)) if holder == *job => {
@@ -204,20 +204,20 @@ impl History {
                     }
                     other => {
                         held.extend(other.map(|holder| (*address, holder)));
-                        violations.push(Violation::FreedByStranger { address: *address, job: job.clone() });
+                        violations.push(Violation::FreedByStranger { address: *address, job: *job });
                     }
                 },
                 Event::Owned { job, owner } => {
                     if let Some(before) = owners.get(job) {
                         if before.epoch == owner.epoch && before.node != owner.node {
                             let (first, second) = (before.clone(), owner.clone());
-                            violations.push(Violation::TwoOwners { job: job.clone(), first, second });
+                            violations.push(Violation::TwoOwners { job: *job, first, second });
                         } else if before.epoch + 1 != owner.epoch {
                             let (before, came) = (before.epoch, owner.epoch);
-                            violations.push(Violation::EpochOutOfOrder { job: job.clone(), before, came });
+                            violations.push(Violation::EpochOutOfOrder { job: *job, before, came });
                         }
                     }
-                    owners.insert(job.clone(), owner.clone());
+                    owners.insert(*job, owner.clone());
                 }
             }
         }
@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn planted_violations_are_found() {
         let (holder, taker) = (id(1), id(2));
-        let twice = Violation::HeldTwice { address: address(), holder, taker: taker.clone() };
+        let twice = Violation::HeldTwice { address: address(), holder, taker };
         assert_eq!(check(&[(0, taken(1, None)), (9, taken(2, None))]), [twice]);
         let elapsed = Duration::from_secs(299);
         let soon = Violation::ReusedTooSoon { address: address(), taker, elapsed };

@@ -227,8 +227,8 @@ impl Running {
 
     fn insert(&mut self, node: usize, record: JobRecord) {
         self.remove(&record.id);
-        self.nodes[node].push(record.id.clone());
-        self.jobs.insert(record.id.clone(), (node, self.nodes[node].len() - 1, Arc::new(record)));
+        self.nodes[node].push(record.id);
+        self.jobs.insert(record.id, (node, self.nodes[node].len() - 1, Arc::new(record)));
     }
 
     fn remove(&mut self, id: &JobId) -> Option<Arc<JobRecord>> {
@@ -420,7 +420,7 @@ impl World {
     /// Records that a job has exited and its addresses are unused.
     pub fn end(&mut self, id: &JobId) {
         for address in self.running.remove(id).iter().flat_map(|record| record.addresses()) {
-            self.told.note(self.now, Event::Freed { address, job: id.clone() });
+            self.told.note(self.now, Event::Freed { address, job: *id });
         }
     }
 
@@ -428,17 +428,17 @@ impl World {
     pub fn begin(&mut self, node: usize, record: JobRecord) {
         self.taken += 1;
         for address in record.addresses() {
-            let event = Event::Taken { address, job: record.id.clone(), reservation: record.reservation.clone() };
+            let event = Event::Taken { address, job: record.id, reservation: record.reservation.clone() };
             self.told.note(self.now, event);
         }
-        self.told.note(self.now, Event::Owned { job: record.id.clone(), owner: record.owner.clone() });
+        self.told.note(self.now, Event::Owned { job: record.id, owner: record.owner.clone() });
         self.running.insert(node, record);
     }
 
     /// Records that a job has migrated to another node.
     pub fn move_to(&mut self, node: usize, record: JobRecord) {
         self.moved += 1;
-        self.told.note(self.now, Event::Owned { job: record.id.clone(), owner: record.owner.clone() });
+        self.told.note(self.now, Event::Owned { job: record.id, owner: record.owner.clone() });
         self.running.insert(node, record);
     }
 

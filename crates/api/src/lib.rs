@@ -35,6 +35,7 @@ pub use balance::balancer::Loan;
 pub use balance::load::{Cpus, JobLoad, NodeLoad, Pressure};
 pub use balance::placement::{Constraints, Label, Labels};
 pub use balance::policy::{Motive, PolicyName};
+pub use cluster_addr::JobId;
 pub use cluster_addr::records::IN_FILE;
 pub use host::gateway::{DEVICE as GATEWAY_DEVICE, GatewayId};
 pub use host::job_log::Stream;
@@ -73,6 +74,7 @@ pub use jobs::lifecycle::{
     ConstraintUpdate, JobUpdate, Lifecycle, LifecycleRequest, Recovery, Relabeling, RestartPolicy, StopOptions,
 };
 pub use jobs::mounts::{Alias, Bind};
+pub use jobs::part_id::PartId;
 pub use jobs::standby::{Failover, Standby, StandbyChoice, StandbyStatus, StandbyUpdate};
 pub use jobs::status::{
     DaemonStatus, JobInspection, JobListing, JobState, JobView, LifecycleReport, NodeList, NodeRoute, NodeView,

@@ -390,7 +390,7 @@ impl Server {
         let status = self.shared.status();
         let output_bytes = self.shared.stdio.borrow().as_ref().map_or(0, |stdio| *stdio.output_offset().borrow());
         ShimStatus {
-            id: self.shared.file.spec.id.clone(),
+            id: self.shared.file.spec.id,
             state: status.state,
             epoch: status.epoch,
             shim_pid: std::process::id(),

@@ -7,7 +7,9 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api::{Channel, DaemonRequest, DaemonStatus, JobOwner, Reply, Request, StoreHealth, TransferReply, frame, request};
+use api::{
+    Channel, DaemonRequest, DaemonStatus, JobId, JobOwner, Reply, Request, StoreHealth, TransferReply, frame, request,
+};
 use handoff::Ownership;
 use handoff::message::Claim;
 use identity::{Fingerprint, LinkEnd, LinkKey};
@@ -104,7 +106,7 @@ fn read_reply<R: DeserializeOwned>(stream: &UnixStream, header: [u8; 4]) -> io::
 /// A daemon's refusal is an [`api::ApiError`] inside the error. Its kind is `NotFound` if that node has no shim for the
 /// job, and `Conflict` if that shim doesn't expect this node. A retry may succeed after any other error.
 pub fn connect(shared: &Shared, node: &str, channel: Channel) -> io::Result<LinkEnd> {
-    let request = request::OpenChannel::new(shared.file.spec.id.clone(), node.to_owned(), channel);
+    let request = request::OpenChannel::new(shared.file.spec.id, node.to_owned(), channel);
     let mut stream = UnixStream::connect(&shared.file.control)?;
     stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
     stream.write_all(&request.message().encode()?)?;
@@ -167,20 +169,16 @@ pub fn transfer_while(
     home: Option<&str>,
     meanwhile: impl FnOnce(),
 ) -> Ownership {
-    let request = request::Transfer::new(
-        claim.job.clone(),
-        claim.epoch,
-        claim.source.clone(),
-        to.to_owned(),
-        home.map(str::to_owned),
-    );
+    let Ok(job) = claim.job.parse() else { return Ownership::Unasked };
+    let request =
+        request::Transfer::new(job, claim.epoch, claim.source.clone(), to.to_owned(), home.map(str::to_owned));
     request_ownership(control, &request, meanwhile)
 }
 
 /// Returns the job in `claim` to its source in the cluster store, after the target has promised never to run it.
 pub fn reclaim(control: &Path, claim: &Claim, home: Option<&str>) -> Ownership {
-    let home = home.map(str::to_owned);
-    request_ownership(control, &request::Reclaim::new(claim.job.clone(), claim.epoch, home), || {})
+    let Ok(job) = claim.job.parse() else { return Ownership::Unasked };
+    request_ownership(control, &request::Reclaim::new(job, claim.epoch, home.map(str::to_owned)), || {})
 }
 
 fn request_ownership(
@@ -219,8 +217,8 @@ fn request_ownership(
 ///
 /// # Errors
 /// The daemon or the store doesn't respond.
-pub fn owner(control: &Path, job: &str) -> io::Result<Option<JobOwner>> {
-    request(control, &request::Owner::new(job.to_owned()))
+pub fn owner(control: &Path, job: JobId) -> io::Result<Option<JobOwner>> {
+    request(control, &request::Owner::new(job))
 }
 
 /// Checks that the daemon and the cluster store respond. Call this before the pause: without them the migration can't

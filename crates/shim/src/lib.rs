@@ -196,7 +196,7 @@ impl Shared {
         let spec = &self.file.spec;
         let limits = &spec.isolation.limits;
         let loans = cgroups::Loans::new(&self.file.control.with_file_name(""), &spec.name);
-        match ServiceCgroup::find().map(|service| service.enter_job(&spec.id, limits)?.borrow(loans)) {
+        match ServiceCgroup::find().map(|service| service.enter_job(spec.id.as_str(), limits)?.borrow(loans)) {
             Some(Ok(group)) => {
                 drop(self.group.set(group));
                 if let Err(error) = netplane::hook_keepalive_options() {
@@ -354,7 +354,7 @@ pub fn main(args: Args) -> anyhow::Result<ExitCode> {
     let listener = api::shim_listener()
         .context("migd shim is started by the daemon, with the job's control socket as its standard input")?;
     let file = JobFile::read(&paths).with_context(|| format!("can't read {}", paths.spec().display()))?;
-    tracing::info!(job = file.spec.id, name = file.spec.name, receive = file.receive, "shim starts");
+    tracing::info!(job = %file.spec.id, name = file.spec.name, receive = file.receive, "shim starts");
 
     let shared = Arc::new(Shared::new(file, paths, &args));
     let (commands, queue) = commands::channel()?;

@@ -26,9 +26,13 @@ pub fn list(file: &StorageFile, container: Option<&str>) -> anyhow::Result<Vec<M
             NodeSource::Ext4Part(device, path) => Mount::ext4(device, target).part(path),
             NodeSource::TmpfsPart(alias) => Mount::tmpfs_part(&alias.of, &alias.path, target),
             NodeSource::Tmpfs => {
-                let mut settings = TmpfsSettings::default();
-                (settings.uid, settings.gid, settings.mode) = (tmpfs.uid, tmpfs.gid, tmpfs.mode);
-                (settings.no_exec, settings.suid) = (tmpfs.no_exec, tmpfs.suid);
+                let settings = TmpfsSettings {
+                    uid: tmpfs.uid,
+                    gid: tmpfs.gid,
+                    mode: tmpfs.mode,
+                    no_exec: tmpfs.no_exec,
+                    suid: tmpfs.suid,
+                };
                 Mount::tmpfs(target).configure(settings)
             }
         };

@@ -195,7 +195,7 @@ impl Node {
 
     /// Starts a shim: of a new job, or of one that is to be received.
     pub fn shim(&self, argv: &[&str], epoch: u64, receive: bool) -> Shim {
-        let id = "0123456789ab".to_owned();
+        let id = api::JobId::from_entropy([7; 12]);
         let paths = JobPaths::new(self.state_dir.path().join(format!("job-{epoch}")));
         std::fs::create_dir(paths.root()).unwrap();
         let file = JobFile {

@@ -104,11 +104,11 @@ fn fail_over_and_return(fixture: &mut Fixture, volume: &str, directory: &str, is
     assert_eq!(redis(fixture, new.address, "EXISTS early"), 1);
     assert_eq!(redis(fixture, fixture.lab.layout().member("A").unwrap().address, "EXISTS early"), 1);
     println!("served again after {:?}", cut.elapsed());
-    let event = await_events(fixture, "A", "failover", &new.id, 1).remove(0);
+    let event = await_events(fixture, "A", "failover", &new.id.to_string(), 1).remove(0);
     assert!(event.attributes["data_age_ms"].parse::<u64>().unwrap() > 6000, "{event:?}");
 
     fixture.reboot("B");
-    let event = await_events(fixture, "A", "set_aside", &old.id, 1).remove(0);
+    let event = await_events(fixture, "A", "set_aside", &old.id.to_string(), 1).remove(0);
     assert_eq!(fixture.shims("B"), [0; 0]);
     assert!(said(fixture, "A", "ps -a").contains("replaced, lost"));
     assert_eq!(await_witness(fixture, "C").id, new.id);
@@ -186,7 +186,7 @@ fn a_container_fails_over_with_its_writable_layer() {
     await_job(&fixture, "A", |job| job.id != old.id);
     await_layer(&fixture, 2);
     fixture.reboot("B");
-    await_events(&fixture, "A", "set_aside", &old.id, 1);
+    await_events(&fixture, "A", "set_aside", &old.id.to_string(), 1);
 }
 
 #[test]
@@ -390,7 +390,7 @@ fn a_job_that_was_not_replaced_restarts_on_its_node() {
     assert_eq!(fixture.shims("B"), [0; 0]);
     pass_packets(&mut fixture);
     await_witness(&fixture, "B");
-    await_events(&fixture, "A", "fence", &old.id, 1);
+    await_events(&fixture, "A", "fence", &old.id.to_string(), 1);
     writer.assert_instances(2);
 }
 
@@ -452,7 +452,7 @@ fn a_synced_overwrite_right_before_a_power_cut_is_kept() {
     await_job(&fixture, "A", |job| job.id != old.id);
 
     fixture.reboot("B");
-    let kept = &await_events(&fixture, "A", "set_aside", &old.id, 1)[0].attributes["kept_as"];
+    let kept = &await_events(&fixture, "A", "set_aside", &old.id.to_string(), 1)[0].attributes["kept_as"];
     output_on(&fixture, "B", &format!("run --rm -w / -v {kept}:/mnt:ro -- grep later /mnt/log"));
     fixture.move_job(JOB, "C", "B");
     assert!(!said(&fixture, "A", "volume ls").contains("superseded-unused"));
@@ -466,7 +466,7 @@ fn a_node_that_responds_takes_its_lost_job_back() {
     // Node B responds, but reaches neither its witness nor the store.
     let chain = "chain output { type filter hook output priority -400; tcp dport 7700 drop; }";
     nft(&fixture, "B", &format!("table inet partition {{\n{chain}\n}}\n"));
-    await_events(&fixture, "C", "lost", &old.id, 1);
+    await_events(&fixture, "C", "lost", &old.id.to_string(), 1);
     pass_packets(&mut fixture);
     assert_eq!(await_witness(&fixture, "B").id, old.id);
     assert_eq!(redis(&fixture, old.address, "EXISTS late"), 1);
@@ -568,7 +568,7 @@ fn a_container_fails_over_before_its_new_layer_has_a_copy() {
     let old = await_witness(&fixture, "B");
     fixture.lab.cut_power("B").unwrap();
     let new = await_job(&fixture, "A", |job| job.id != old.id);
-    assert!(await_events(&fixture, "A", "failover", &new.id, 1)[0].attributes.contains_key("data_age_ms"));
+    assert!(await_events(&fixture, "A", "failover", &new.id.to_string(), 1)[0].attributes.contains_key("data_age_ms"));
 }
 
 #[test]
@@ -737,7 +737,7 @@ fn postgresql_survives_power_cuts_under_pgbench() {
             union all select sum(tbalance) from pgbench_tellers union all select sum(bbalance) from pgbench_branches \
             union all select coalesce(sum(delta), 0) from pgbench_history) sums";
         assert_eq!(query(&fixture, address, sums).trim(), "1", "the balances differ");
-        let event = await_events(&fixture, via, "failover", &new.id, 1).remove(0);
+        let event = await_events(&fixture, via, "failover", &new.id.to_string(), 1).remove(0);
         let age_ms: u64 = event.attributes["data_age_ms"].parse().unwrap();
         let marks = marks.join().unwrap();
         durable.extend(marks.iter().filter(|(_, at_ms)| at_ms + age_ms < event.time_ms).map(|(number, _)| *number));
@@ -753,7 +753,7 @@ fn postgresql_survives_power_cuts_under_pgbench() {
         assert!(recovery < RECOVERY, "{}", fixture.state_logs());
 
         fixture.reboot(&old.node);
-        for event in await_events(&fixture, via, "set_aside", &old.id, 2) {
+        for event in await_events(&fixture, via, "set_aside", &old.id.to_string(), 2) {
             output_on(&fixture, via, &format!("volume rm {}", event.attributes["kept_as"]));
         }
     }

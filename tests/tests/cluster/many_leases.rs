@@ -1,16 +1,16 @@
 //! A node with many jobs that have `--failover auto`, far from the others.
 
-use api::{JobState, JobView, request};
+use api::{JobId, JobState, JobView, request};
 use lab::{Shaping, call};
 use tests::cli::output_on;
 use tests::wait::eventually;
 use tests::{Fixture, Setup};
 
-fn await_jobs(fixture: &Fixture, count: usize, holds: impl Fn(&JobView) -> bool) -> Vec<String> {
+fn await_jobs(fixture: &Fixture, count: usize, holds: impl Fn(&JobView) -> bool) -> Vec<JobId> {
     eventually(|| {
         let listing = call(&fixture.lab.control("A"), &request::Jobs::new(true)).map_err(|error| error.to_string())?;
         let found = listing.jobs.iter().filter(|job| job.state == JobState::Running && holds(job));
-        let mut ids = Vec::from_iter(found.map(|job| job.id.clone()));
+        let mut ids = Vec::from_iter(found.map(|job| job.id.job));
         ids.sort();
         if ids.len() == count { Ok(ids) } else { Err(format!("only {} of {count} jobs", ids.len())) }
     })

@@ -207,7 +207,7 @@ fn a_node_cannot_impersonate_another() {
     // Nor can it use another name in a later request.
     let mut peer = connect_with(&fixture, &honest);
     assert!(peer.greet("C").is_some_and(|response| response.get("ok").is_some()));
-    let line = json!({"line": {"id": "", "from": {"name": "B", "peer": "10.99.0.2:7700", "hops": []}, "epoch": 1}});
+    let line = json!({"line": {"id": "0".repeat(24), "from": {"name": "B", "peer": "10.99.0.2:7700", "hops": []}, "epoch": 1}});
     assert!(refusal(peer.ask(&line)).contains("act as node B"));
     // The store's backup has the CA key. A certificate alone doesn't get it.
     let backup = |from| json!({"store_backup": {"from": from, "is_willing": true, "held": null, "problem": null}});

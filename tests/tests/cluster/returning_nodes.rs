@@ -102,7 +102,7 @@ fn a_takeover_by_the_failed_node_keeps_the_replacement() {
     migd_on(&fixture, "B", "volume prune --diverged", 0);
     assert_eq!(migd_on(&fixture, "B", "exec db ls /mnt/later", 0), "/mnt/later\n");
     let listing = migd_on(&fixture, "B", "ps", 0);
-    assert!(listing.contains(&new.id[..12]) && !listing.contains(&old.id[..12]), "{listing}");
+    assert!(listing.contains(new.id.job.short()) && !listing.contains(old.id.job.short()), "{listing}");
     assert!(!listing.contains("cut off"), "{listing}");
 }
 

@@ -78,7 +78,8 @@ fn a_version_that_has_got_clients_survives_a_power_cut() {
     let job = next_run(&fixture, "B", None);
     let mut upgrade =
         fixture.migd("B", &words("upgrade web --min-uptime 0 -e VERSION=2", &[])).spawn().expect("migd starts");
-    let saved = fixture.file_on("B", fixture.lab.names().state("B").join("jobs").join(&job.id).join("upgrade.json"));
+    let saved =
+        fixture.file_on("B", fixture.lab.names().state("B").join("jobs").join(job.id.to_string()).join("upgrade.json"));
     wait_until("the switch", || {
         saved.exists() && Python::connect(&fixture, "A", "web").run("os.environ['VERSION']") == "2"
     });

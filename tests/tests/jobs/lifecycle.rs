@@ -50,7 +50,7 @@ fn a_name_selects_a_stopped_job_although_it_is_a_prefix_of_a_running_jobs_id() {
     let fixture = Fixture::new();
     migd(&fixture, "run -d --name bystander -- sleep 1000", 0);
     let bystander = job(&fixture, "bystander");
-    let name = &bystander.id[..2];
+    let name = &bystander.id.job.as_str()[..2];
     migd(&fixture, &format!("run -d --node B --name {name} -- sleep 1000"), 0);
 
     migd(&fixture, &format!("stop {name}"), 0);
@@ -87,12 +87,12 @@ fn a_stopped_job_starts_with_all_that_it_had() {
 
     assert_says(&migd(&fixture, "stop db nosuch", 1), &["db\n", "there is no job \"nosuch\""]);
     assert_says(&migd(&fixture, "ps -a", 0), &["stopped"]);
-    assert_says(&migd(&fixture, "addr ls", 0), &[&format!("stopped-{}", &before.id[..12])]);
+    assert_says(&migd(&fixture, "addr ls", 0), &[&format!("stopped-{}", before.id.job.short())]);
     assert_eq!(migd(&fixture, "wait db", 0), "143\n");
 
     // Another job has the name meanwhile.
     migd(&fixture, "run -d --name db -- sleep 1000", 0);
-    assert_says(&expect(&fixture, "A", &words("start", &[&before.id]), 1), &["has its name", "migd rm -f"]);
+    assert_says(&expect(&fixture, "A", &words("start", &[&before.id.to_string()]), 1), &["has its name", "migd rm -f"]);
     assert_says(&migd(&fixture, "rm db", 1), &["is still running"]);
     migd(&fixture, "rm -f db nosuch", 0);
 
@@ -110,7 +110,7 @@ fn a_stopped_job_starts_with_all_that_it_had() {
     assert_says(&migd(&fixture, "start db", 1), &["node B is drained", "migd start db --on"]);
     migd(&fixture, "start db --on A", 0);
     check("A");
-    assert_says(&fixture.logs("A", &before.id), &["second run"]);
+    assert_says(&fixture.logs("A", &before.id.to_string()), &["second run"]);
 
     migd(&fixture, "stop db", 0);
     migd(&fixture, "rm db", 0);
@@ -266,7 +266,7 @@ fn a_forgotten_node_that_returns_does_not_restart_its_jobs() {
 
     fixture.lab.restart_daemon("B").expect("it starts");
     let deadline = Instant::now() + TIMEOUT;
-    while !text(&fixture.try_migd("B", &["inspect", "--json", &before.id]).stdout).contains("\"exited\"") {
+    while !text(&fixture.try_migd("B", &["inspect", "--json", &before.id.to_string()]).stdout).contains("\"exited\"") {
         assert!(Instant::now() < deadline, "the old job is not given up\n{}", fixture.state_logs());
     }
     assert_eq!(fixture.shims("B"), [0; 0]);

@@ -47,7 +47,7 @@ fn open_nonblocking(path: &str) -> Option<std::fs::File> {
 }
 
 fn log_on_a(fixture: &Fixture) -> PathBuf {
-    fixture.lab.names().state("A").join("jobs").join(fixture.job("writer").id).join("output.log")
+    fixture.lab.names().state("A").join("jobs").join(fixture.job("writer").id.to_string()).join("output.log")
 }
 
 fn fill_log(fixture: &Fixture) {
@@ -60,7 +60,7 @@ fn fill_log(fixture: &Fixture) {
 fn a_job_without_options_keeps_its_output_for_a_reader_that_has_yet_to_attach() {
     let fixture = Fixture::new();
     output(&fixture, "run --name writer -- true");
-    let paths = host::paths::StatePaths::new(fixture.lab.names().state("A")).job(&fixture.job("writer").id);
+    let paths = host::paths::StatePaths::new(fixture.lab.names().state("A")).job(&fixture.job("writer").id.to_string());
     let definition = api::JobDefinition::read(&paths).unwrap().expect("a definition");
     assert!(definition.first_reader.and_then(api::FirstReader::expected).is_some());
 }

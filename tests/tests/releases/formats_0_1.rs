@@ -77,7 +77,7 @@ fn the_cluster_store() {
     assert_eq!(server.reservation.as_deref(), Some("web"));
     assert_eq!((jobs["guest"].owner.node.as_str(), jobs["guest"].address_node()), ("A", "B"));
     let held: AddressRecord = read(&values, &records::address_key(server.address.into()));
-    assert_eq!(held, AddressRecord::Held { job: server.id.clone() });
+    assert_eq!(held, AddressRecord::Held { job: server.id });
 }
 
 /// A daemon alone in a network namespace.

@@ -84,7 +84,10 @@ fn check_jobs(fixture: &Fixture) {
     }
     assert_eq!(jobs["ended"].argv, ["sh", "-c", "echo out; echo err >&2; exit 3"]);
     assert_eq!(jobs["lost"].argv, ["sleep", "1000"]);
-    assert_eq!((jobs["counter"].state, &*jobs["counter"].id), (JobState::InFile, "fd7658aeed11431b5a1be0b6"));
+    assert_eq!(
+        (jobs["counter"].state, jobs["counter"].id.job.as_str()),
+        (JobState::InFile, "fd7658aeed11431b5a1be0b6")
+    );
 }
 
 /// The job continues with its memory, its pipe, its file offset, its listener and its output, and can migrate.
@@ -127,7 +130,7 @@ fn a_backup_is_restored_and_a_lost_job_restarts_from_its_record() {
     fixture.wait_until("the job has restarted", || restarted().is_some());
     let job = restarted().expect("the job runs");
     assert_eq!((&*job.node, &*job.address.to_string()), ("A", "10.77.0.2"));
-    fixture.wait_for_log("A", &job.id, "hello /usr 65534 NoNewPrivs:\t1\n");
+    fixture.wait_for_log("A", &job.id.to_string(), "hello /usr 65534 NoNewPrivs:\t1\n");
 }
 
 /// The daemon's options as a configuration file sets them.

@@ -122,8 +122,13 @@ fn compare_with_one_disk(is_managed: bool) {
     let _ = fixture.migd_output("A", &[&["run", "-d", "--name", "job", "-v", &volume, "--"], &program[..]].concat());
     fixture.wait_for_log("A", "job", "ready");
     let job = fixture.lab.jobs("A").expect("the jobs").remove(0).id;
-    let mut scenario =
-        Scenario { fixture, job, at: ["A", "B"], random: DefaultHasher::new(), duration: Duration::ZERO };
+    let mut scenario = Scenario {
+        fixture,
+        job: job.to_string(),
+        at: ["A", "B"],
+        random: DefaultHasher::new(),
+        duration: Duration::ZERO,
+    };
     seed.hash(&mut scenario.random);
 
     let (begin, mut count, mut disturbed, mut aborted, mut failures) = (Instant::now(), 0, 0, 0, Vec::new());

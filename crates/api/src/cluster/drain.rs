@@ -1,5 +1,6 @@
 //! Draining a node: the request, and the progress of each job.
 
+use crate::JobId;
 use serde::{Deserialize, Serialize};
 
 /// A request to migrate all jobs off a node.
@@ -23,7 +24,6 @@ pub struct DrainRequest {
 /// Response to [`crate::request::Drain`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainReport {
-    /// The node.
     pub node: String,
     /// The outcome; `None` while the drain is in progress.
     pub outcome: Option<DrainOutcome>,
@@ -54,9 +54,7 @@ pub enum DrainOutcome {
 /// A job that has to leave the drained node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainJob {
-    /// Its ID.
-    pub id: String,
-    /// Its name.
+    pub id: JobId,
     pub name: String,
     /// The node where its processes run. This is not the drained node if that is only the job's home node.
     pub from: String,

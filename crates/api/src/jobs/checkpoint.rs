@@ -7,6 +7,7 @@ use cluster_addr::JobRecord;
 use identity::LinkKey;
 use serde::{Deserialize, Serialize};
 
+use crate::JobId;
 use crate::jobs::status::JobView;
 use crate::process::job::JobSpec;
 
@@ -14,9 +15,7 @@ use crate::process::job::JobSpec;
 /// that is passed with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointBegun {
-    /// The job.
     pub job: JobView,
-    /// Its record.
     pub record: JobRecord,
     /// The cluster that it belongs to.
     pub cluster: String,
@@ -55,9 +54,7 @@ pub struct RestoreBegun {
 /// The output of `migd checkpoint --json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckpointSummary {
-    /// The job's ID.
-    pub id: String,
-    /// Its name.
+    pub id: JobId,
     pub name: String,
     /// The node where it ran.
     pub node: String,
@@ -77,8 +74,7 @@ pub struct CheckpointSummary {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreSummary {
     /// The job's ID, which is the same as before.
-    pub id: String,
-    /// Its name.
+    pub id: JobId,
     pub name: String,
     /// The node where it runs.
     pub node: String,

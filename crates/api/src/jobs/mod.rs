@@ -7,6 +7,7 @@ pub(crate) mod container;
 pub(crate) mod definition;
 pub(crate) mod lifecycle;
 pub(crate) mod mounts;
+pub(crate) mod part_id;
 pub(crate) mod standby;
 pub mod stats;
 pub(crate) mod status;

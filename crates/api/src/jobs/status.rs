@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use balance::placement::Constraints;
 use serde::{Deserialize, Serialize};
 
+use crate::PartId;
 use crate::jobs::lifecycle::RestartPolicy;
 use crate::net::sockets::SocketDescription;
 use crate::process::health::HealthReport;
@@ -15,7 +16,6 @@ use crate::process::job::{Exit, HomeView, JobSpec};
 pub struct DaemonStatus {
     /// Its node's name.
     pub node: String,
-    /// Its version.
     pub version: String,
     /// The cluster's ID, once the daemon has joined one.
     pub cluster: Option<String>,
@@ -82,8 +82,8 @@ pub enum JobState {
 /// A job in listings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobView {
-    /// The job's ID, which is never reused.
-    pub id: String,
+    /// It names a container only in the response to a request for that container.
+    pub id: PartId,
     /// Unique among the jobs that run.
     pub name: String,
     /// Program and arguments.
@@ -96,9 +96,7 @@ pub struct JobView {
     pub address6: Option<Ipv6Addr>,
     /// The node where the job is.
     pub node: String,
-    /// Its epoch.
     pub epoch: u64,
-    /// Its state.
     pub state: JobState,
     /// The job's home node, if its addresses and sockets are on another node.
     pub home: Option<HomeView>,
@@ -241,7 +239,6 @@ impl LifecycleReport {
 /// A node in listings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeView {
-    /// Its name.
     pub name: String,
     /// Where its daemon listens.
     pub peer: SocketAddr,
@@ -279,7 +276,6 @@ pub enum NodeRoute {
 /// Response to [`crate::request::Nodes`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeList {
-    /// The nodes.
     pub nodes: Vec<NodeView>,
     /// The reasons why the list may be incomplete, one sentence each.
     pub warnings: Vec<String>,
@@ -304,6 +300,5 @@ pub struct SocketListing {
     pub job: String,
     /// The node where its sockets are.
     pub node: String,
-    /// Its sockets.
     pub sockets: Vec<SocketDescription>,
 }

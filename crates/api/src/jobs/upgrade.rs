@@ -9,6 +9,7 @@ use host::durable;
 use host::paths::JobPaths;
 use serde::{Deserialize, Serialize};
 
+use crate::PartId;
 use crate::jobs::container::ImageRef;
 use crate::jobs::definition::JobDefinition;
 use crate::jobs::storage::StorageFile;
@@ -38,7 +39,6 @@ pub struct VersionChange {
 /// The new version of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerVersion {
-    /// Its definition.
     pub definition: JobDefinition,
     /// Its storage, if it has another image and writable layer.
     pub storage: Option<StorageFile>,
@@ -174,9 +174,7 @@ impl UpgradeOptions {
 pub struct UpgradeBegun {
     /// The job's name.
     pub job: String,
-    /// Its ID.
-    pub id: String,
-    /// Its node.
+    pub id: PartId,
     pub node: String,
     /// The upgrade's first status, or the reason why the job can only be restarted with a new shim.
     pub status: Result<UpgradeStatus, ApiError>,
@@ -184,7 +182,7 @@ pub struct UpgradeBegun {
 
 impl UpgradeBegun {
     /// A response with these fields.
-    pub fn new(job: String, id: String, node: String, status: Result<UpgradeStatus, ApiError>) -> UpgradeBegun {
+    pub fn new(job: String, id: PartId, node: String, status: Result<UpgradeStatus, ApiError>) -> UpgradeBegun {
         UpgradeBegun { job, id, node, status }
     }
 }

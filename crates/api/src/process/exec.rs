@@ -72,7 +72,6 @@ pub enum ExecRequest {
     Start {
         /// A random number.
         id: u64,
-        /// The command.
         command: Box<ExecCommand>,
     },
     /// Connects to a command again. Passes a socket.
@@ -102,9 +101,8 @@ impl ExecRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ExecReply {
-    /// The job's full ID.
+    /// Selects the same job or container in later requests.
     pub id: String,
-    /// The job's name.
     pub name: String,
     /// The node on which the job runs.
     pub node: String,

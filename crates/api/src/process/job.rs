@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use host::CpuBaseline;
 use serde::{Deserialize, Serialize};
 
+use crate::JobId;
 use crate::process::isolation::{Isolation, User, names_only};
 
 pub use host::NodeAddress;
@@ -13,8 +14,8 @@ pub use host::NodeAddress;
 /// The parameters of a job. They migrate with it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
-    /// The job's [`cluster_addr::JobId`]: 24 lower-case hexadecimal digits.
-    pub id: String,
+    /// Never reused.
+    pub id: JobId,
     /// Unique in the cluster; chosen by the user or derived from the program's name.
     pub name: String,
     /// Program and arguments, at least one element.

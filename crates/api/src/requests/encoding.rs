@@ -88,6 +88,8 @@ mod tests {
     use super::*;
     use crate::{ImageRemoval, MigrationOptions, SocketPlacement, VolumeRequest};
 
+    const ID: &str = "0123456789abcdef01234567";
+
     fn decode(json: &Value) -> io::Result<DaemonRequest> {
         DaemonRequest::decode(json.to_string().as_bytes())
     }
@@ -102,7 +104,7 @@ mod tests {
             (DaemonRequest::ListLabels, json!({"placement": "labels"})),
             (DaemonRequest::Nat(None), json!({"gateways": {"nat": null}})),
             (DaemonRequest::CheckStore { repair: true }, json!({"addresses": {"check": {"repair": true}}})),
-            (DaemonRequest::FilesProgress { job: job() }, json!({"volumes": {"progress": {"job": "web"}}})),
+            (DaemonRequest::FilesProgress { job: ID.parse().unwrap() }, json!({"volumes": {"progress": {"job": ID}}})),
             (
                 DaemonRequest::Volumes(VolumeRequest::List { volume: None }),
                 json!({"volumes": {"list": {"volume": null}}}),

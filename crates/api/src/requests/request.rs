@@ -143,14 +143,14 @@ requests! {
     /// a migration.
     Checkpoint { job: String } -> CheckpointBegun,
     /// Reads the state that a job's files had at its last checkpoint.
-    CheckpointStorage { job: String } -> Option<StorageSnapshot>,
+    CheckpointStorage { job: JobId } -> Option<StorageSnapshot>,
     /// Restores a job from a file; the client acts as the source shim of a migration. For `allow_stale_ms`, see
     /// [`StorageRequest::allow_stale_ms`].
     Restore as "restore_with_storage" {
         request: Box<RestoreRequest>, snapshot: StorageSnapshot, allow_stale_ms: Option<u64>
     } -> RestoreBegun,
     /// Releases the name and addresses of a job that is in a checkpoint file.
-    ReleaseCheckpoint as "give_up_restore" { job: String } -> (),
+    ReleaseCheckpoint as "give_up_restore" { job: JobId } -> (),
 
     // Placement and balancing.
     /// Lists the labels of all nodes that have any.
@@ -230,32 +230,32 @@ requests! {
 
     // From a shim, about its job. `job` is the full ID.
     /// Reads the job's owner from the store.
-    Owner { job: String } -> Option<JobOwner>,
+    Owner { job: JobId } -> Option<JobOwner>,
     /// Has no response. The actual request follows on the connection at any time, so that a [`Transfer`] needs no new
     /// connection during the pause.
     Hold -> (),
     /// Swaps the job's owner from (`from_node`, `from_epoch`) to (`to_node`, `from_epoch + 1`). After an abort, the
     /// source names itself as `to_node`, to fence the target off. `home` is the job's home node afterwards, if that is
     /// not `to_node`. It may be repeated after [`TransferReply::Unknown`]: a transfer that was already applied has won.
-    Transfer { job: String, from_epoch: u64, from_node: String, to_node: String, home: Option<String> }
+    Transfer { job: JobId, from_epoch: u64, from_node: String, to_node: String, home: Option<String> }
         -> TransferReply,
     /// Like a [`Transfer`] from the source to itself, after the target has promised never to run the job. It also
     /// succeeds if the target has become the owner.
-    Reclaim { job: String, from_epoch: u64, home: Option<String> } -> TransferReply,
+    Reclaim { job: JobId, from_epoch: u64, home: Option<String> } -> TransferReply,
     /// Opens an additional connection to the other shim of the migration, and passes it with its key and its peer. The
     /// error is [`NotFound`](ErrorKind::NotFound) if that node has no shim for the job.
-    OpenChannel { job: String, node: String, channel: Channel } -> (Option<LinkKey>, Option<Fingerprint>),
+    OpenChannel { job: JobId, node: String, channel: Channel } -> (Option<LinkKey>, Option<Fingerprint>),
     /// Copies another round of the job's files after a long pre-copy of memory. Responds with its duration and bytes.
-    MoreFiles { job: String } -> Option<(Duration, u64)>,
+    MoreFiles { job: JobId } -> Option<(Duration, u64)>,
     /// The bytes that the connections for the job's files have carried.
-    FilesProgress as "volumes/progress" { job: String } -> u64,
+    FilesProgress as "volumes/progress" { job: JobId } -> u64,
     /// Copies the last round of the paused job's files, and responds once they are durable on the target.
-    LastFiles { job: String } -> (),
+    LastFiles { job: JobId } -> (),
     /// As [`LastFiles`], for a job that uses files which its [`FilePlan`] lacks. No obstacle means that the target has
     /// them.
-    LateFiles { job: String, files: Vec<HeldFile> } -> Vec<Obstacle>,
+    LateFiles { job: JobId, files: Vec<HeldFile> } -> Vec<Obstacle>,
     /// Records the job's new version, so that later starts use it.
-    Upgraded { job: String, change: VersionChange } -> (),
+    Upgraded { job: JobId, change: VersionChange } -> (),
     /// Sent after `exit.json` was written. The daemon also detects the exit without it.
-    JobExited { job: String, exit: Exit } -> (),
+    JobExited { job: JobId, exit: Exit } -> (),
 }

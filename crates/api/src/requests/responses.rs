@@ -1,5 +1,6 @@
 //! The daemon's responses that belong to no other module.
 
+use crate::JobId;
 use serde::{Deserialize, Serialize};
 
 /// Response to [`crate::request::MigrateStore`].
@@ -36,9 +37,7 @@ pub struct JobOwner {
 /// Response to [`crate::request::ResolveMove`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResolvedMove {
-    /// The job's ID.
-    pub id: String,
-    /// The job's name.
+    pub id: JobId,
     pub name: String,
     /// The node where it runs.
     pub node: String,
@@ -63,12 +62,10 @@ pub enum TransferReply {
     /// This attempt certainly changed nothing, because the store is unreachable or full. Another attempt may still be
     /// applied.
     NotMade {
-        /// The reason.
         reason: String,
     },
     /// The transfer may or may not have been applied. Keep the job paused, and retry.
     Unknown {
-        /// The reason.
         reason: String,
     },
 }

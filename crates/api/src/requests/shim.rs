@@ -14,6 +14,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use identity::{Fingerprint, LinkKey};
 use serde::{Deserialize, Serialize};
 
+use crate::JobId;
 use crate::jobs::added_containers::ContainerAction;
 use crate::jobs::upgrade::{UpgradeOptions, UpgradeStatus};
 use crate::migration::figures::LinkQuality;
@@ -95,7 +96,6 @@ pub enum ShimRequest {
     /// Receives a migrating job. Passes the connection to the source's shim and, if the job's sockets are or stay on
     /// another node, the relay connection to that node. Reply: `()`. Watchers get the migration's outcome.
     Receive {
-        /// The source.
         source: NodeAddress,
     },
     /// Wraps a request that passes connections, and adds a key for each.
@@ -105,7 +105,6 @@ pub enum ShimRequest {
         /// The fingerprints of the peer nodes' keys, in the same order.
         #[serde(default)]
         nodes: Vec<Option<Fingerprint>>,
-        /// The request.
         request: Box<ShimRequest>,
     },
     /// Closes the connections to shims on expelled nodes. Reply: `()`.
@@ -209,8 +208,7 @@ impl ShimRequest {
 /// A job as its shim sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShimStatus {
-    /// The job's ID.
-    pub id: String,
+    pub id: JobId,
     /// The shim's state.
     pub state: ShimState,
     /// The epoch at which the shim believes that its node owns the job.
@@ -269,14 +267,12 @@ pub enum ShimEvent {
     Receiving,
     /// The job runs on this node.
     Running {
-        /// The job's epoch.
         epoch: u64,
     },
     /// The job runs on the node `to`; its sockets stay on this node.
     Home {
         /// The owner.
         to: String,
-        /// Its epoch.
         epoch: u64,
     },
     /// A migration away from this node has started.
@@ -292,7 +288,6 @@ pub enum ShimEvent {
     Moved {
         /// The new owner.
         to: String,
-        /// Its epoch.
         epoch: u64,
     },
 }

@@ -29,11 +29,6 @@ pub fn number() -> u64 {
     std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), api::unix_ms())
 }
 
-/// Whether `id` is a valid job ID. An ID from another node must be checked, because it becomes part of a path.
-pub fn is_job(id: &str) -> bool {
-    id.parse::<JobId>().is_ok()
-}
-
 /// Fills a buffer with random bytes from the kernel.
 ///
 /// # Errors

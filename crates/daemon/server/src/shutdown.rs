@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use api::JobId;
 use daemon_node::machine::{self, RunningShim};
 use daemon_node::node::files::shutdown_marker;
 use daemon_node::state_dir;
@@ -30,8 +31,7 @@ pub fn stop_jobs() -> anyhow::Result<usize> {
     let state = shims.iter().find_map(|shim| Some(StatePaths::new(shim.directory.parent()?.parent()?)));
     // A daemon that still runs has the lock, and refreshes the copies itself.
     let locked = state.and_then(|state| Some((state_dir::lock(&state).ok()?, state)));
-    let prepare =
-        |shim: &RunningShim| Some((shim.job.clone(), LastRefresh::prepare(&locked.as_ref()?.1, shim).transpose()?));
+    let prepare = |shim: &RunningShim| Some((shim.job, LastRefresh::prepare(&locked.as_ref()?.1, shim).transpose()?));
     let refreshes: Vec<_> = shims.iter().filter_map(prepare).collect();
     let signalled: Vec<_> = shims.into_iter().filter_map(|shim| Some((terminate(&shim)?, shim))).collect();
     for failure in take_all(refreshes, deadline) {
@@ -46,8 +46,8 @@ pub fn stop_jobs() -> anyhow::Result<usize> {
 }
 
 /// Takes the jobs' last refreshes side by side, and describes those that fail.
-fn take_all(refreshes: Vec<(String, anyhow::Result<LastRefresh>)>, deadline: Instant) -> Vec<String> {
-    let take = move |(job, refresh): (String, anyhow::Result<LastRefresh>)| {
+fn take_all(refreshes: Vec<(JobId, anyhow::Result<LastRefresh>)>, deadline: Instant) -> Vec<String> {
+    let take = move |(job, refresh): (JobId, anyhow::Result<LastRefresh>)| {
         refresh.and_then(|refresh| refresh.take(deadline)).err().map(|error| format!("job {job:.12}: {error:#}"))
     };
     let threads: Vec<_> = refreshes.into_iter().map(|refresh| thread::spawn(move || take(refresh))).collect();

@@ -142,7 +142,9 @@ async fn delete_orphaned_scratch(node: &Arc<StorageContext>) -> Result<(), ApiEr
     names.retain(|name| !jobs.iter().any(|job| name.starts_with(job.id.as_str())));
     names.retain(|name| Name::parse(name).is_none());
     // A restored store may not know them yet.
-    names.retain(|name| !name.split_once('-').is_some_and(|(job, _)| node.jobs.is_here(job)));
+    names.retain(|name| {
+        !name.split_once('-').is_some_and(|(job, _)| job.parse().is_ok_and(|job| node.jobs.is_here(job)))
+    });
     blocking(node, |node| {
         names.into_iter().try_for_each(|name| node.volumes.delete(&Location::Scratch(name), &Selection::all()))
     })

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
-use api::{ApiError, ClientError, ErrorKind, LifecycleRequest, StopOptions, VolumeRequest, request};
+use api::{ApiError, ClientError, ErrorKind, JobId, LifecycleRequest, StopOptions, VolumeRequest, request};
 use futures::{StreamExt, future};
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
@@ -86,7 +86,7 @@ async fn sweep(pods: &Pods, daemon: &api::Client) -> Result<(), Error> {
     }
 
     for name in garbage {
-        let ids = jobs.iter().filter(|job| job.name == name).map(|job| job.id.clone()).collect();
+        let ids = jobs.iter().filter(|job| job.name == name).map(|job| job.id.job).collect();
         match remove(daemon, &name, ids).await {
             Ok(()) => tracing::info!(job = name, "removed, because its pod is gone"),
             Err(error) => tracing::warn!(job = name, %error, "can't remove it, although its pod is gone"),
@@ -95,11 +95,11 @@ async fn sweep(pods: &Pods, daemon: &api::Client) -> Result<(), Error> {
     Ok(())
 }
 
-async fn remove(daemon: &api::Client, name: &str, job_ids: Vec<String>) -> Result<(), ClientError> {
+async fn remove(daemon: &api::Client, name: &str, job_ids: Vec<JobId>) -> Result<(), ClientError> {
     for id in job_ids {
-        let stop = request::Lifecycle::new(id.clone(), LifecycleRequest::Stop(StopOptions::default()));
+        let stop = request::Lifecycle::new(id.to_string(), LifecycleRequest::Stop(StopOptions::default()));
         unless_absent(daemon.call(&stop).await)?;
-        unless_absent(daemon.call(&request::Remove::new(id)).await)?;
+        unless_absent(daemon.call(&request::Remove::new(id.to_string())).await)?;
     }
     unless_absent(daemon.call(&request::ReleaseReservation::new(name.to_owned())).await)?;
     remove_volume(daemon, name).await

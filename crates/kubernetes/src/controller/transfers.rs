@@ -83,8 +83,7 @@ impl Transfers {
         if let Some(known) = lock(&self.entries).get(key).and_then(|entry| entry.downtime_us) {
             return Some(known);
         }
-        let mut query = HistoryQuery::default();
-        (query.job, query.last) = (Some(job.to_owned()), Some(1));
+        let query = HistoryQuery { job: Some(job.to_owned()), last: Some(1), ..HistoryQuery::default() };
         self.daemon.call(&request::History::new(query)).await.ok()?.migrations.pop()?.downtime_us
     }
 

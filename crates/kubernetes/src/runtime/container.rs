@@ -234,7 +234,7 @@ impl Container {
                 if job.node != self.pod.node {
                     self.lend_cgroup()?;
                 }
-                (job.id, true)
+                (job.id.to_string(), true)
             }
             (Step::Launch, job) => match self.launch(job).await {
                 Ok(id) => (id, false),
@@ -307,10 +307,10 @@ impl Container {
                 }
             };
             if let Err(error) = pod.volumes.initialize(job.pid.context("the pause container has exited")?).await {
-                pod.daemon.call(&request::Kill::new(job.id, SIGKILL)).await?;
+                pod.daemon.call(&request::Kill::new(job.id.to_string(), SIGKILL)).await?;
                 return Err(error);
             }
-            return Ok(job.id);
+            return Ok(job.id.to_string());
         };
         let can_filter = definition.container.iter().flat_map(|it| it.capabilities).any(|it| it.contains("NET_ADMIN"));
         ensure!(
@@ -331,7 +331,7 @@ impl Container {
         }
         self.lend_cgroup()?;
         pod.request(LifecycleRequest::AddContainer(Box::new(definition))).await?;
-        Ok(job.id.clone())
+        Ok(job.id.to_string())
     }
 
     /// Copies its streams until it exits, across migrations and restarts of daemons. Returns its status.
@@ -352,7 +352,7 @@ impl Container {
             }
             sleep(POLL_INTERVAL).await;
             if let Ok(View { job, .. }) = self.pod.view().await {
-                let job = job.filter(|job| selector.starts_with(&job.id));
+                let job = job.filter(|job| selector.starts_with(job.id.job.as_str()));
                 if job.is_none_or(|job| self.name.is_some() && self.status_in(&job).is_none()) {
                     return KILLED;
                 }

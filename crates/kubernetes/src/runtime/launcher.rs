@@ -104,7 +104,7 @@ impl Shim for Launcher {
                 && controls(&job, pod, &status.node)
             {
                 // Otherwise the pod's next sandbox or the controller does that.
-                let _ = daemon.call(&request::Kill::new(job.id, nix::libc::SIGKILL)).await;
+                let _ = daemon.call(&request::Kill::new(job.id.to_string(), nix::libc::SIGKILL)).await;
             }
         }
         Ok(DeleteResponse { exit_status: KILLED, exited_at: Some(Timestamp::now()).into(), ..Default::default() })

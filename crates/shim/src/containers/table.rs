@@ -186,8 +186,11 @@ impl Containers {
     /// Writes the containers' states to the job's directory, for the daemon.
     pub fn report(&self, paths: &JobPaths, job: &str, sandbox: Option<&Sandbox>) {
         let describe = |(member, container): (&Member, &lifecycle::containers::Container<ExitFile>)| {
-            let mut status = ContainerStatus::default();
-            (status.name, status.restarts) = (member.name().unwrap_or(job).to_owned(), container.restarts);
+            let mut status = ContainerStatus {
+                name: member.name().unwrap_or(job).to_owned(),
+                restarts: container.restarts,
+                ..ContainerStatus::default()
+            };
             let main = sandbox.filter(|_| container.runs()).and_then(|it| it.container(member.name()).main_pid());
             status.pid = main.map(|pid| pid.as_raw());
             status.exit.clone_from(&container.exit);

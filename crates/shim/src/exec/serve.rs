@@ -91,11 +91,14 @@ async fn open(
         }
         ExecRequest::Console { .. } => None,
     };
-    let mut reply = ExecReply::default();
-    (reply.id, reply.name, reply.node) = (shared.file.spec.id.clone(), name.clone(), node.clone());
-    reply.terminal = console.terminal().is_some();
-    reply.output_bytes = *console.output_offset().borrow();
-    reply.input_bytes = *console.input_accepted().borrow();
+    let reply = ExecReply {
+        id: shared.file.spec.id.to_string(),
+        name: name.clone(),
+        node: node.clone(),
+        terminal: console.terminal().is_some(),
+        output_bytes: *console.output_offset().borrow(),
+        input_bytes: *console.input_accepted().borrow(),
+    };
     Ok((reply, client))
 }
 

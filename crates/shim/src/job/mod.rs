@@ -391,7 +391,7 @@ impl Job {
         if self.home.is_none() {
             self.links.remove_routes();
         }
-        let request = request::JobExited::new(self.shared.file.spec.id.clone(), exit);
+        let request = request::JobExited::new(self.shared.file.spec.id, exit);
         if let Err(error) = daemon::request(&self.shared.file.control, &request) {
             // A restarted daemon reads the exit status from the file.
             tracing::info!(%error, "can't notify the daemon of the job's exit");

@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use api::{ApiError, Checker, ErrorKind, FilePlan, HeldFile, JobFile, Obstacle, Request, Survey, Usage, request};
+use api::{
+    ApiError, Checker, ErrorKind, FilePlan, HeldFile, JobFile, JobId, Obstacle, Request, Survey, Usage, request,
+};
 use checkpoint::{Source, TreeImage};
 use handoff::message::{Message, SectionKind};
 
@@ -82,7 +84,7 @@ pub struct FileRound {
 pub struct Files {
     plan: FilePlan,
     control: PathBuf,
-    job: String,
+    job: JobId,
     last_round: Option<Receiver<io::Result<()>>>,
     deadline: Option<Instant>,
 }
@@ -96,7 +98,7 @@ impl Files {
         if plan.checker == Checker::Daemons {
             settle_all_but_libraries(tree, &plan.settled);
         }
-        Files { plan, control: file.control.clone(), job: file.spec.id.clone(), last_round: None, deadline: None }
+        Files { plan, control: file.control.clone(), job: file.spec.id, last_round: None, deadline: None }
     }
 
     /// Whether files are copied, so that there is a last round.
@@ -107,7 +109,7 @@ impl Files {
     /// Makes the daemon copy the file changes made during memory pre-copy, so that less is left for the pause. The
     /// thread returns the daemon's latest round, which predicts the round in the pause.
     pub fn begin_catch_up(&self) -> std::thread::JoinHandle<FileRound> {
-        let run = self.round(request::MoreFiles::new(self.job.clone()));
+        let run = self.round(request::MoreFiles::new(self.job));
         std::thread::spawn(move || {
             let begun = Instant::now();
             let round = run().unwrap_or_else(|error| {
@@ -128,7 +130,7 @@ impl Files {
     /// Returns a function that requests a round, and waits for as long as the round makes progress.
     fn round<Q: Request>(&self, request: Q) -> impl FnOnce() -> io::Result<Q::Response> + use<Q> {
         let (control, deadline) = (self.control.clone(), self.deadline);
-        let progress = request::FilesProgress::new(self.job.clone());
+        let progress = request::FilesProgress::new(self.job);
         move || {
             let (mut carried, mut advanced) = (None, Instant::now());
             let left = |advanced: Instant| {
@@ -155,7 +157,7 @@ impl Files {
     /// Begins the last round. The job is paused.
     pub fn begin_last_round(&mut self) {
         if self.plan.has_last_round {
-            self.last_round = Some(in_background(self.round(request::LastFiles::new(self.job.clone()))));
+            self.last_round = Some(in_background(self.round(request::LastFiles::new(self.job))));
         }
     }
 
@@ -186,7 +188,7 @@ impl Files {
             await_round(&round, target)?;
         }
         let Some(files) = late else { return Ok(()) };
-        let round = in_background(self.round(request::LateFiles::new(self.job.clone(), files)));
+        let round = in_background(self.round(request::LateFiles::new(self.job, files)));
         let obstacles = await_round(&round, target)?;
         if obstacles.is_empty() { Ok(()) } else { Err(obstacles) }
     }

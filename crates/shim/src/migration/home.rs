@@ -180,7 +180,7 @@ impl Home {
     /// Queries the cluster store about a migration whose target fetched the stack's image and then disconnected.
     /// Returns `true` if it was committed. Abandons the sockets if the owner can no longer connect.
     fn is_committed(&mut self, peer: &PeerNode, served: bool) -> bool {
-        match daemon::owner(&self.shared.file.control, &self.shared.file.spec.id) {
+        match daemon::owner(&self.shared.file.control, self.shared.file.spec.id) {
             Err(error) => {
                 tracing::warn!(%error, "can't read the job's owner from the cluster store; its sockets stay frozen")
             }

@@ -169,7 +169,7 @@ mod tests {
                         let net: SocketsOffer = unpack("the offer of the sockets", &offer.net).expect("it decodes");
                         assert_eq!(net, SocketsOffer { at: at.into(), sockets_stay: stay });
                         let spec: api::JobSpec = serde_json::from_slice(&offer.spec).expect("it decodes");
-                        assert_eq!(spec.id, offer.claim.job);
+                        assert_eq!(spec.id.as_str(), offer.claim.job);
                     }
                     Message::Section { kind: SectionKind::Output, data } => {
                         assert_eq!(Frame::decode(data).expect("a frame").expect("a whole one").0.bytes, output);

@@ -190,7 +190,7 @@ impl<'a> Greeting<'a> {
         let file = &shared.file;
         let claim = offer.claim.clone();
         let epoch = back.map_or(file.epoch, |back| back.epoch);
-        if claim.job != file.spec.id || claim.epoch != epoch {
+        if claim.job != file.spec.id.as_str() || claim.epoch != epoch {
             anyhow::bail!(
                 "job {} of epoch {} was announced, but job {} of epoch {} was offered",
                 file.spec.id,

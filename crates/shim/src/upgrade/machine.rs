@@ -519,7 +519,7 @@ fn failure(new: NewVersion) -> Option<String> {
 /// Has the daemon store the change and the time, so that they apply to listings and later starts. Waits for the daemon.
 async fn record(shared: &Shared, change: VersionChange) {
     let client = api::Client::new(shared.file.control.clone());
-    let request = request::Upgraded::new(shared.file.spec.id.clone(), change);
+    let request = request::Upgraded::new(shared.file.spec.id, change);
     let mut is_reported = false;
     while let Err(error) = client.call(&request).await {
         if !std::mem::replace(&mut is_reported, true) {

@@ -92,7 +92,7 @@ impl Daemon {
                 .arg("--prefix")
                 .arg(layout.prefix6.to_string()),
         };
-        // Release 0.4 would reject the option --open.
+        // Benchmarks and tests also start the previous release, which would reject the option --open.
         command.envs(is_open.then_some(("MIGD_OPEN_CLUSTER", "true")));
         if let Some(url) = layout.store_url() {
             command.arg("--store").arg(url);

@@ -58,7 +58,7 @@ fn one_of(states: &[&'static str], value: &str) -> Result<&'static str, String> 
 pub fn passes(filters: &[Filter], job: &JobView, state: &str) -> bool {
     let matches = |filter: &Filter| match filter {
         Filter::Name(text) => job.name.contains(text),
-        Filter::Id(prefix) => job.id.starts_with(prefix),
+        Filter::Id(prefix) => job.id.job.as_str().starts_with(prefix),
         Filter::Node(node) => job.node == *node,
         Filter::State(wanted) => state == *wanted,
         Filter::Label(key, wanted) => {

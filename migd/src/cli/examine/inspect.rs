@@ -76,7 +76,7 @@ fn describe(inspection: &JobInspection) -> String {
         let _ = writeln!(text, "{key:<10} {}", sanitize(value));
     };
     line("name", &job.name);
-    line("id", &job.id);
+    line("id", &job.id.to_string());
     line("command", &command_line(&job.argv));
     line("node", &job.node);
     line("address", &job.address.to_string());

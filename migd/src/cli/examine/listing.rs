@@ -15,8 +15,8 @@ use crate::cli::shared::table::print_table;
 use crate::cli::shared::target::node_name;
 use api::added_containers::ContainerState;
 use api::{
-    ApiError, Client, ErrorKind, Exit, JobState, JobView, NodeList, NodeRoute, NodeView, ShimRequest, ShimStatus,
-    StorageHealth, request, unix_ms,
+    ApiError, Client, ErrorKind, Exit, JobState, JobView, NodeList, NodeRoute, NodeView, PartId, ShimRequest,
+    ShimStatus, StorageHealth, request, unix_ms,
 };
 
 /// Maximum width of the COMMAND column, in characters.
@@ -84,7 +84,7 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
     if args.json {
         print_json(&list.jobs)?;
     } else if args.quiet {
-        print_lines(list.jobs.iter().map(|job| job.id.clone()))?;
+        print_lines(list.jobs.iter().map(|job| job.id.to_string()))?;
     } else {
         warn(waiting_warning(&list.jobs).as_slice());
         let now = unix_ms();
@@ -98,7 +98,7 @@ pub async fn ps(target: &Target, args: PsArgs) -> anyhow::Result<ExitCode> {
             print_table(header, rows.into_iter())?;
         } else {
             let of_job = |job: &JobView| {
-                let own = ports.iter().filter(|(id, _)| *id == job.id);
+                let own = ports.iter().filter(|(id, _)| id == job.id.job.as_str());
                 own.map(|(_, port)| port.to_string()).collect::<Vec<_>>().join(",")
             };
             let rows = rows.into_iter().zip(&list.jobs).map(|(row, job)| with_column(row, of_job(job)));
@@ -140,10 +140,10 @@ async fn check_nodes(client: &Client, filters: &mut [Filter]) -> anyhow::Result<
 }
 
 /// The IDs of the jobs that a name or ID prefix selects. Without `all`, a name selects only its latest job.
-fn select(jobs: &[JobView], selector: &str, all: bool) -> Vec<String> {
+fn select(jobs: &[JobView], selector: &str, all: bool) -> Vec<PartId> {
     let mut found: Vec<_> = jobs.iter().filter(|job| job.name == selector).collect();
     if found.is_empty() {
-        found.extend(jobs.iter().filter(|job| selector.len() > 1 && job.id.starts_with(selector)));
+        found.extend(jobs.iter().filter(|job| selector.len() > 1 && job.id.job.as_str().starts_with(selector)));
     } else if !all {
         found = Vec::from_iter(found.into_iter().max_by_key(|job| (job.state != JobState::Exited, job.created_ms)));
     }
@@ -160,14 +160,14 @@ async fn pages_at(client: &Client, job: &JobView) -> Option<String> {
         return None;
     }
     let question = host::json::to_value(ShimRequest::Status).ok()?;
-    let response = client.call(&request::Ask::new(job.id.clone(), question)).await.ok()?;
+    let response = client.call(&request::Ask::new(job.id.to_string(), question)).await.ok()?;
     serde_json::from_value::<ShimStatus>(response.answer).ok()?.pages_at
 }
 
 fn row(job: &JobView, pages_at: Option<&str>, now: u64, whole: bool) -> [String; 7] {
     [
         job.name.clone(),
-        if whole { job.id.clone() } else { job.id.chars().take(12).collect() },
+        if whole { job.id.to_string() } else { job.id.job.short().to_owned() },
         location(job),
         job.address.to_string(),
         state(job, pages_at, now),

@@ -149,8 +149,13 @@ impl Log {
                     output::inform("lost the connection to the daemon; reconnecting");
                     let id = self.job.id.clone();
                     self.connection = match self.next {
-                        Some(next) => open_with_retry(&self.client, &request::Attach::new(id, next, false)).await?,
-                        None => open_with_retry(&self.client, &request::Logs::new(id, true, self.lines_due)).await?,
+                        Some(next) => {
+                            open_with_retry(&self.client, &request::Attach::new(id.to_string(), next, false)).await?
+                        }
+                        None => {
+                            open_with_retry(&self.client, &request::Logs::new(id.to_string(), true, self.lines_due))
+                                .await?
+                        }
                     };
                 }
                 Ok(None) => return Err(self.client.broken(io::ErrorKind::UnexpectedEof.into()).into()),
@@ -202,7 +207,7 @@ struct Clock {
 impl Clock {
     fn new(log: &Log) -> Clock {
         let (client, job) = (log.client.clone(), log.job.id.clone());
-        Clock { client, job, parts: VecDeque::new(), next: Cursor::default() }
+        Clock { client, job: job.to_string(), parts: VecDeque::new(), next: Cursor::default() }
     }
 
     /// Requests the next times. Returns whether there are any.

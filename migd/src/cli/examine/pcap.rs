@@ -58,7 +58,7 @@ pub async fn capture(target: &Target, args: PcapArgs) -> anyhow::Result<ExitCode
             Ok(Some(CaptureEvent::Failed(error))) => return Err(ClientError::from(error).into()),
             Ok(None) | Err(_) => {
                 inform("lost the connection to the daemon; reconnecting");
-                connection = open_with_retry(&client, &request(job.id.clone())).await?;
+                connection = open_with_retry(&client, &request(job.id.to_string())).await?;
             }
         }
     }

@@ -176,8 +176,7 @@ pub async fn volume(target: &Target, args: VolumeArgs) -> anyhow::Result<ExitCod
             }
         }
         VolumeCommand::Convert { job, directory, name, size, json } => {
-            let mut wanted = VolumeConversion::default();
-            (wanted.directory, wanted.name, wanted.size_bytes) = (directory, name, size);
+            let wanted = VolumeConversion { directory, name, size_bytes: size };
             let report = client.call(&request::Lifecycle::new(job, LifecycleRequest::Convert(wanted))).await?;
             report.warnings.iter().for_each(|note| output::note(&sanitize(note)));
             for volume in send(&client, VolumeRequest::List { volume: report.volume }).await? {

@@ -21,7 +21,7 @@ use crate::cli::shared::failure;
 use crate::cli::shared::output::{self, size};
 use crate::cli::shared::storage::StaleArgs;
 use api::{
-    ApiError, CheckpointBegun, CheckpointSummary, Client, Connection, ErrorKind, JobSpec, MigrationEvent,
+    ApiError, CheckpointBegun, CheckpointSummary, Client, Connection, ErrorKind, JobId, JobSpec, MigrationEvent,
     MigrationOutcome, RestoreBegun, RestoreRequest, RestoreSummary, StorageSnapshot, request,
 };
 use host::stdout::{print, print_json};
@@ -94,8 +94,8 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
             let (id, control, leave_running) = (job.id.clone(), client.path().to_owned(), args.leave_running);
             let stream = LinkEnd::new(socket, key);
             let mut saving = tokio::task::spawn_blocking(move || {
-                let options = SaveOptions { job: &id, control: &control, leave_running, about };
-                job_file::save(stream, file, options, |about| add_storage(&control, &id, &about))
+                let options = SaveOptions { job: &id.to_string(), control: &control, leave_running, about };
+                job_file::save(stream, file, options, |about| add_storage(&control, id.job, &about))
             });
             loop {
                 tokio::select! {
@@ -121,7 +121,7 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
                 None => (path, bytes),
             };
             let summary = CheckpointSummary {
-                id: job.id,
+                id: job.id.job,
                 name: job.name,
                 node: job.node,
                 file: path.display().to_string(),
@@ -150,8 +150,8 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
 }
 
 /// Adds the state of the job's files, which its daemon recorded during the pause. Must run on a thread that may block.
-fn add_storage(control: &Path, job: &str, about: &[u8]) -> std::io::Result<Vec<u8>> {
-    let (client, request) = (Client::new(control), request::CheckpointStorage::new(job.to_owned()));
+fn add_storage(control: &Path, job: JobId, about: &[u8]) -> std::io::Result<Vec<u8>> {
+    let (client, request) = (Client::new(control), request::CheckpointStorage::new(job));
     let storage = tokio::runtime::Handle::current().block_on(client.call(&request)).map_err(std::io::Error::other)?;
     Ok(host::json::to_vec(&Metadata { storage, ..serde_json::from_slice(about)? })?)
 }
@@ -243,7 +243,7 @@ pub async fn restore(target: &Target, args: RestoreArgs) -> anyhow::Result<ExitC
     let (status, reason) = match restoring.await?? {
         RestoreOutcome::Running { epoch } => {
             let total_us = elapsed_us(start);
-            let summary = RestoreSummary { id: record.id.to_string(), name: record.name, node, epoch, total_us };
+            let summary = RestoreSummary { id: record.id, name: record.name, node, epoch, total_us };
             if args.json {
                 print_json(&summary)?;
             } else {
@@ -281,7 +281,7 @@ fn read(path: &Path) -> Result<(Reader, Metadata, JobSpec), FileError> {
 
 /// Releases the name and addresses that a failed restore has claimed.
 async fn release_claim(client: &Client, record: &JobRecord) {
-    let request = request::ReleaseCheckpoint::new(record.id.to_string());
+    let request = request::ReleaseCheckpoint::new(record.id);
     if let Err(error) = client.call(&request).await {
         output::warning(&format!(
             "the job's name and address remain reserved ({error}); to release them: migd rm {}",

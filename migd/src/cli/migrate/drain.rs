@@ -15,7 +15,7 @@ use crate::cli::shared::storage::MigrationArgs;
 use crate::cli::shared::table::print_table;
 use crate::cli::shared::target::node_name;
 use api::{
-    ApiError, Client, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,
+    ApiError, Client, DrainEvent, DrainJob, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind, JobId,
     MigrationOptions, Prediction, request,
 };
 use host::stdout::{print, print_json, print_raw};
@@ -196,14 +196,14 @@ async fn note_connections(client: &Client, report: &mut DrainReport) {
 }
 
 /// Predicts the migration of each job that can move, by job ID.
-async fn predict(client: &Client, report: &DrainReport, options: &MigrationOptions) -> HashMap<String, Prediction> {
+async fn predict(client: &Client, report: &DrainReport, options: &MigrationOptions) -> HashMap<JobId, Prediction> {
     let mut predictions = HashMap::new();
     for jobs in report.jobs.chunks(PREDICTIONS_MAX) {
         let mut checks = JoinSet::new();
         for job in jobs.iter().filter(|job| job.state == DrainState::Waiting) {
             let Some(node) = job.to.clone() else { continue };
-            let request = request::CheckMigration::new(job.id.clone(), node, options.clone());
-            let (client, id) = (client.clone(), job.id.clone());
+            let request = request::CheckMigration::new(job.id.to_string(), node, options.clone());
+            let (client, id) = (client.clone(), job.id);
             checks.spawn(async move { (id, client.call(&request).await) });
         }
         // The plan is useful without predictions.
@@ -216,7 +216,7 @@ async fn predict(client: &Client, report: &DrainReport, options: &MigrationOptio
 }
 
 /// Prints the result of a dry run.
-fn print_plan(report: &DrainReport, predictions: &HashMap<String, Prediction>) -> anyhow::Result<()> {
+fn print_plan(report: &DrainReport, predictions: &HashMap<JobId, Prediction>) -> anyhow::Result<()> {
     if !report.jobs.is_empty() {
         let row = |job: &DrainJob| {
             let [name, target, state, _] = cells(job);

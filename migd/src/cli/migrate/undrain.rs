@@ -47,8 +47,11 @@ pub async fn undrain(target: &Target, args: UndrainArgs) -> anyhow::Result<ExitC
     }
     let show = |text: &str| if output::is_json() { Ok(()) } else { print(text) };
     show(&text)?;
-    let mut options = MigrationOptions::default();
-    (options.limits, options.initiator) = (args.limits.to_limits(), Initiator::Return);
+    let options = MigrationOptions {
+        limits: args.limits.to_limits(),
+        initiator: Initiator::Return,
+        ..MigrationOptions::default()
+    };
     let (mut returned, mut remaining) = (Vec::new(), Vec::new());
     for job in jobs {
         match migrate(&client, &job, &node, &options).await {
@@ -93,7 +96,7 @@ async fn migrate(
     node: &str,
     options: &MigrationOptions,
 ) -> anyhow::Result<MigrationOutcome> {
-    let request = request::Migrate::new(job.id.clone(), node.to_owned(), options.clone());
+    let request = request::Migrate::new(job.id.to_string(), node.to_owned(), options.clone());
     let (_, mut connection) = client.stream(&request).await?;
     loop {
         match connection.receive::<MigrationEvent>().await {

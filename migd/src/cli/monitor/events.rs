@@ -34,8 +34,11 @@ pub struct EventsArgs {
 /// `migd events`.
 pub async fn events(target: &Target, args: EventsArgs) -> anyhow::Result<ExitCode> {
     let (client, begun_ms) = (target.client()?, unix_ms());
-    let mut query = EventQuery::default();
-    (query.follow, query.since_ms) = (args.follow, args.since.or((!args.follow).then_some(0)));
+    let mut query = EventQuery {
+        follow: args.follow,
+        since_ms: args.since.or((!args.follow).then_some(0)),
+        ..EventQuery::default()
+    };
     let ((), mut connection) = client.stream(&request::Events::new(query.clone())).await?;
     query.since_ms.get_or_insert(begun_ms);
     let mut sink = Sink::default();

@@ -26,8 +26,7 @@ pub struct HistoryArgs {
 
 /// `migd history`.
 pub async fn history(target: &Target, args: HistoryArgs) -> anyhow::Result<ExitCode> {
-    let mut query = HistoryQuery::default();
-    (query.job, query.since_ms, query.last) = (args.job, args.since, args.last);
+    let query = HistoryQuery { job: args.job, since_ms: args.since, last: args.last };
     let history = target.client()?.call(&request::History::new(query)).await?;
     output::warn(&history.warnings);
     if output::is_json() {

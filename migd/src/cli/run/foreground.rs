@@ -88,8 +88,13 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
         crate::cli::shared::output::result(&job, &format!("{}\n", job.id)).with_context(print_failed)?;
         return Ok(super::ready::wait(&client, &job, &args.ready).await);
     }
-    let mut console = ExecReply::default();
-    (console.id, console.name, console.node, console.terminal) = (job.id, job.name, job.node, args.terminal.tty);
+    let console = ExecReply {
+        id: job.id.to_string(),
+        name: job.name,
+        node: job.node,
+        terminal: args.terminal.tty,
+        ..ExecReply::default()
+    };
     let mut session = Session::new(client.clone(), &console, reader);
     let code = match console.terminal {
         true => session.interact(&console, args.terminal.interactive).await?,

@@ -61,13 +61,15 @@ impl HealthArgs {
     /// The settings that were given.
     pub fn to_options(&self) -> HealthOptions {
         let probe = self.health_cmd.clone().map(Probe::Command).or(self.health_tcp.map(Probe::Tcp));
-        let mut options = HealthOptions::default();
-        (options.probe, options.is_disabled) =
-            (probe.or(self.health_http.clone().map(Probe::Http)), self.no_healthcheck);
-        (options.interval_ms, options.timeout_ms) = (self.health_interval, self.health_timeout);
-        (options.retries, options.start_period_ms) = (self.health_retries, self.health_start_period);
-        options.restart = self.health_restart;
-        options
+        HealthOptions {
+            probe: probe.or(self.health_http.clone().map(Probe::Http)),
+            is_disabled: self.no_healthcheck,
+            interval_ms: self.health_interval,
+            timeout_ms: self.health_timeout,
+            retries: self.health_retries,
+            start_period_ms: self.health_start_period,
+            restart: self.health_restart,
+        }
     }
 }
 

@@ -108,11 +108,11 @@ async fn kill_and_remove(client: &Client, mut job: String) -> Result<(), ClientE
 /// Returns the job's ID.
 async fn kill_and_wait(client: &Client, job: &str) -> Result<String, ClientError> {
     let (view, events) = wait::subscribe(client, job).await?;
-    let killed = client.call(&request::Kill::new(view.id.clone(), nix::libc::SIGKILL)).await;
+    let killed = client.call(&request::Kill::new(view.id.to_string(), nix::libc::SIGKILL)).await;
     // The job may have just exited.
     killed.or_else(|error| ignore(ErrorKind::Invalid, error))?;
     wait::await_exit(client, &view, events).await?;
-    Ok(view.id)
+    Ok(view.id.to_string())
 }
 
 fn ignore(kind: ErrorKind, error: ClientError) -> Result<(), ClientError> {

@@ -126,9 +126,7 @@ pub struct StopOverrides {
 impl StopOverrides {
     /// The options for the daemon.
     pub fn to_options(&self) -> StopOptions {
-        let mut options = StopOptions::default();
-        (options.signal, options.timeout_ms) = (self.signal, self.time);
-        options
+        StopOptions { signal: self.signal, timeout_ms: self.time }
     }
 }
 

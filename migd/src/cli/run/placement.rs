@@ -27,10 +27,12 @@ pub struct ConstraintArgs {
 impl ConstraintArgs {
     /// The constraints to add.
     pub fn to_update(&self) -> ConstraintUpdate {
-        let mut update = ConstraintUpdate::default();
-        (update.require, update.anti_affinity) = (self.require.clone(), self.anti_affinity.clone());
-        update.pin = self.pin.then_some(true);
-        update
+        ConstraintUpdate {
+            require: self.require.clone(),
+            anti_affinity: self.anti_affinity.clone(),
+            pin: self.pin.then_some(true),
+            ..ConstraintUpdate::default()
+        }
     }
 }
 

@@ -69,7 +69,7 @@ pub async fn wait(client: &Client, job: &JobView, args: &ReadyArgs) -> ExitCode 
         };
     let mut bytes = Vec::new();
     // The failure is reported even if the output is unavailable.
-    let _ = tokio::time::timeout(OUTPUT_TIMEOUT, read_last_output(client, &job.id, &mut bytes)).await;
+    let _ = tokio::time::timeout(OUTPUT_TIMEOUT, read_last_output(client, &job.id.to_string(), &mut bytes)).await;
     let text = String::from_utf8_lossy(bytes.trim_ascii_end());
     if !text.is_empty() {
         output::message(&json!({ "output": text }), &text);
@@ -169,7 +169,7 @@ impl Watch<'_> {
     }
 
     async fn ask<R: DeserializeOwned>(&self, request: impl Serialize) -> Option<R> {
-        let request = request::Ask::new(self.job.id.clone(), host::json::to_value(request).ok()?);
+        let request = request::Ask::new(self.job.id.to_string(), host::json::to_value(request).ok()?);
         serde_json::from_value(self.client.call(&request).await.ok()?.answer).ok()
     }
 

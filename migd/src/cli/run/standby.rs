@@ -26,9 +26,11 @@ impl StandbyArgs {
 
     /// The changes for the daemon.
     pub fn to_update(&self) -> StandbyUpdate {
-        let mut update = StandbyUpdate::default();
-        (update.node, update.interval_ms, update.failover) =
-            (self.standby.clone(), self.standby_interval, self.failover);
-        update
+        StandbyUpdate {
+            node: self.standby.clone(),
+            interval_ms: self.standby_interval,
+            failover: self.failover,
+            ..StandbyUpdate::default()
+        }
     }
 }

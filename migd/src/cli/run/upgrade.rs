@@ -147,7 +147,7 @@ pub async fn upgrade(target: &Target, args: UpgradeArgs) -> anyhow::Result<ExitC
     options.image = image.resolve(&client).await?;
     let request = request::Upgrade::new(job, Box::new(options));
     let UpgradeBegun { job, id, node, status, .. } = client.call(&request).await?;
-    let begun = Report { job: job.clone(), id, node, status: status? };
+    let begun = Report { job: job.clone(), id: id.to_string(), node, status: status? };
     let mut report = tokio::select! {
         report = follow(&client, begun, true) => report?,
         _ = tokio::signal::ctrl_c() => {
@@ -189,14 +189,14 @@ async fn restart_one(client: &Client, job: &str, timing: &Timing) -> anyhow::Res
     let request = request::Upgrade::new(job.to_owned(), Box::new(timing.to_options(true)));
     let UpgradeBegun { job, id, node, status, .. } = client.call(&request).await?;
     if let Ok(status) = status {
-        return follow(client, Report { job, id, node, status }, false).await;
+        return follow(client, Report { job, id: id.to_string(), node, status }, false).await;
     }
     let options = StopOptions { timeout_ms: timing.time, ..Default::default() };
-    let request = request::Lifecycle::new(id.clone(), LifecycleRequest::Restart(options));
+    let request = request::Lifecycle::new(id.to_string(), LifecycleRequest::Restart(options));
     let restarted = client.call(&request).await?;
     output::warn(&restarted.warnings);
     let status = UpgradeStatus { stage: UpgradeStage::Finished, ..Default::default() };
-    Ok(Report { job, id, node: restarted.job.node.clone(), status })
+    Ok(Report { job, id: id.to_string(), node: restarted.job.node.clone(), status })
 }
 
 async fn next_status(client: &Client, report: &Report) -> anyhow::Result<UpgradeStatus> {

@@ -54,7 +54,9 @@ async fn exit_of(client: &Client, selector: &str) -> Result<(JobView, Exit), Cli
         // A job that was lost with its node is only listed.
         Err(ClientError::Api(error)) if error.kind == ErrorKind::NotFound => {
             let JobListing { jobs, .. } = client.call(&request::Jobs::new(true)).await?;
-            let is_named = |job: &JobView| job.name == selector || (selector.len() > 1 && job.id.starts_with(selector));
+            let is_named = |job: &JobView| {
+                job.name == selector || (selector.len() > 1 && job.id.job.as_str().starts_with(selector))
+            };
             let lost = jobs.into_iter().rfind(|job| job.exit == Some(Exit::Lost) && is_named(job));
             Ok((lost.ok_or(error)?, Exit::Lost))
         }
@@ -74,7 +76,7 @@ pub async fn await_exit(client: &Client, job: &JobView, mut events: Connection) 
             Ok(Some(AttachEvent::Exited(exit))) => return Ok(exit),
             Ok(Some(AttachEvent::Failed(error))) => return Err(error.into()),
             Ok(Some(_)) => {}
-            Ok(None) | Err(_) => events = open_with_retry(client, &request(&job.id)).await?,
+            Ok(None) | Err(_) => events = open_with_retry(client, &request(&job.id.to_string())).await?,
         }
     }
 }

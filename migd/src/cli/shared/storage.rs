@@ -126,12 +126,14 @@ impl MigrationArgs {
     /// # Errors
     /// When a path is empty or not UTF-8.
     pub fn to_options(&self, volumes: &[PathBuf]) -> anyhow::Result<MigrationOptions> {
-        let mut options = MigrationOptions::default();
-        (options.ship, options.close_sockets) = (self.ship, self.close_socket.clone());
-        options.ignore_file_identity = self.ignore_file_identity;
-        options.allow_lock_gap = self.allow_lock_gap;
-        options.volumes =
-            volumes.iter().map(|path| absolute(path)).collect::<Result<_, _>>().map_err(anyhow::Error::msg)?;
+        let options = MigrationOptions {
+            ship: self.ship,
+            close_sockets: self.close_socket.clone(),
+            ignore_file_identity: self.ignore_file_identity,
+            allow_lock_gap: self.allow_lock_gap,
+            volumes: volumes.iter().map(|path| absolute(path)).collect::<Result<_, _>>().map_err(anyhow::Error::msg)?,
+            ..MigrationOptions::default()
+        };
         Ok(options)
     }
 }

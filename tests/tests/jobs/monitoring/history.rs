@@ -53,14 +53,14 @@ fn records_name_their_initiator_and_outlive_their_source() {
 
     let (records, warnings) = history(&fixture, "A", &[]);
     let [moved, refused, drained] = &records[..] else { panic!("{records:#?}") };
-    assert_eq!((&*moved.job, &moved.job_id, &*moved.source, &*moved.target), ("web", &job.id, "B", "C"));
+    assert_eq!((&*moved.job, &moved.job_id, &*moved.source, &*moved.target), ("web", &job.id.to_string(), "B", "C"));
     assert_eq!((moved.outcome, &moved.initiator), (Moved, &Initiator::Operator));
     assert_eq!((moved.user.as_deref(), &*warnings), (Some("ada\x1b[2J"), ""));
     assert!(moved.downtime_us > Some(0) && moved.duration_us > moved.downtime_us && moved.bytes > Some(0), "{moved:?}");
     assert!(refused.outcome == Refused && refused.code.is_some() && refused.downtime_us.is_none(), "{refused:?}");
     assert_eq!((drained.outcome, &drained.initiator, drained.user.is_some()), (Moved, &Initiator::Drain, true));
     assert_says(&expect(&fixture, "B", &["history", "web"], 0), &["ada?[2J", "refused", "is drained", "drain ("]);
-    assert_eq!(history(&fixture, "C", &[&job.id[..4], "-n", "2"]).0, records[1..]);
+    assert_eq!(history(&fixture, "C", &[&job.id.job.as_str()[..4], "-n", "2"]).0, records[1..]);
     assert_eq!(history(&fixture, "C", &["--since", "2200-01-01"]).0, []);
 
     fixture.lab.kill_daemon("C").expect("it runs");

@@ -46,7 +46,7 @@ impl Job {
         let view = fixture.run(node, NAME, &argv);
         let server = SocketAddr::new(view.address.into(), port);
         fixture.wait_until_it_serves(NAME, server);
-        Job { program, server, id: view.id }
+        Job { program, server, id: view.id.to_string() }
     }
 
     /// Starts a client that checks every response.

@@ -127,10 +127,13 @@ impl Spawn {
 
     pub fn options(&self, filters: &mut Filters) -> LaunchOptions {
         let filter = self.filter.as_ref().map(|filter| filters.keep(filter));
-        let mut options = LaunchOptions::default();
-        (options.controlling_terminal, options.limits, options.filter) = (self.terminal, *self.limits, filter);
-        options.oom_score_adjust = self.oom_score_adjust;
-        options
+        LaunchOptions {
+            controlling_terminal: self.terminal,
+            limits: *self.limits,
+            filter,
+            oom_score_adjust: self.oom_score_adjust,
+            ..LaunchOptions::default()
+        }
     }
 
     fn descriptors(&self) -> impl Iterator<Item = RawFd> {

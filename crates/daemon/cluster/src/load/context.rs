@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::JobId;
 use balance::load::{JobLoad, NodeLoad};
 use daemon_node::node::{Node, extends_node};
 use tokio::sync::watch;
@@ -18,13 +19,12 @@ pub struct Sample {
     /// The node's counters since it booted.
     pub totals: Totals,
     /// The running jobs, by full ID.
-    pub jobs: BTreeMap<String, JobSample>,
+    pub jobs: BTreeMap<JobId, JobSample>,
 }
 
 /// The measurement of one job.
 #[derive(Debug, Clone, Default)]
 pub struct JobSample {
-    /// The job's load.
     pub load: JobLoad,
     /// The job's counters on this node. They may restart when the daemon does.
     pub totals: Totals,

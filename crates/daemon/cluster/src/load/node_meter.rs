@@ -159,8 +159,12 @@ mod tests {
 
     #[test]
     fn a_task_that_competes_with_jobs_counts_whole() {
-        let mut load = NodeLoad::default();
-        (load.cpus, load.cpu_used, load.host_cpu_used) = (Cpus::ONE, Cpus::ONE, Cpus::from_millis(250));
+        let load = NodeLoad {
+            cpus: Cpus::ONE,
+            cpu_used: Cpus::ONE,
+            host_cpu_used: Cpus::from_millis(250),
+            ..NodeLoad::default()
+        };
         let jobs = JobsLoad { count: 3, cpu_used: Cpus::from_millis(750), runnable: Cpus::from_millis(3000) };
         let count = |are_all, running| runnable(&load, jobs, &CpuTimes { are_all, running, ..CpuTimes::default() });
         assert_eq!([count(true, 5), count(false, 40), count(false, 1)].map(Cpus::millis), [4000, 4000, 3250]);

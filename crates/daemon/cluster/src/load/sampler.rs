@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use api::JobId;
 use balance::load::{Cpus, PERIOD};
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::task::boxed;
@@ -41,7 +42,7 @@ struct Sampler {
     service: Option<ServiceCgroup>,
     node: NodeMeter,
     /// The meter of each job, by ID, and the run of the job that it measures.
-    jobs: HashMap<String, (Arc<LocalJob>, JobMeter)>,
+    jobs: HashMap<JobId, (Arc<LocalJob>, JobMeter)>,
     period_began: Instant,
 }
 
@@ -73,7 +74,7 @@ impl Sampler {
             let (measured, runnable) = meter.measure(limit, &interfaces, elapsed);
             sum.cpu_used += measured.load.cpu_used;
             sum.runnable += runnable;
-            sample.jobs.insert(id.clone(), measured);
+            sample.jobs.insert(*id, measured);
         }
         // One job per period, so that the cost doesn't grow with the number of jobs.
         let staying = self.jobs.values_mut().filter(|(job, _)| job.destination().is_none());
@@ -92,11 +93,11 @@ impl Sampler {
     fn add_jobs(&mut self, node: &LoadContext, interfaces: &Interfaces) {
         let mut shims = None;
         for job in node.jobs.all().into_iter().filter(|job| runs_here(job)) {
-            if self.jobs.contains_key(job.id()) {
+            if self.jobs.contains_key(&job.id()) {
                 continue;
             }
-            let service = self.service.as_ref().filter(|service| service.borrowed_by(job.id()).is_none());
-            let group = service.map(|service| service.job_path(job.id())).filter(|path| path.exists());
+            let service = self.service.as_ref().filter(|service| service.borrowed_by(job.id().as_str()).is_none());
+            let group = service.map(|service| service.job_path(job.id().as_str())).filter(|path| path.exists());
             let processes = group.map(Processes::Cgroup).or_else(|| {
                 let shims = shims.get_or_insert_with(|| node.machine.shims());
                 shims.iter().find(|shim| shim.job == job.id()).map(|shim| Processes::Tree(shim.process))
@@ -105,7 +106,7 @@ impl Sampler {
                 JobMeter::new(processes, traffic_device(job.file.address.into(), job.tcp_engine()), interfaces)
             };
             if let Some(meter) = processes.and_then(meter) {
-                self.jobs.insert(job.id().to_owned(), (job, meter));
+                self.jobs.insert(job.id(), (job, meter));
             }
         }
     }

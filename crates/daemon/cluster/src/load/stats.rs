@@ -78,9 +78,9 @@ pub async fn of_node(node: &LoadContext) -> ClusterStats {
     }
     let mut stats = ClusterStats::default();
     for ((connections, socket_memory), job) in counted.join_all().await {
-        let mut entry = JobStats::new(job.id().to_owned(), job.file.spec.name.clone(), node.name.clone());
+        let mut entry = JobStats::new(job.id().to_string(), job.file.spec.name.clone(), node.name.clone());
         entry.command = truncated(&job.current_file().spec.argv);
-        entry.load = sample.as_ref().and_then(|sample| Some(sample.jobs.get(job.id())?.load));
+        entry.load = sample.as_ref().and_then(|sample| Some(sample.jobs.get(&job.id())?.load));
         (entry.moving_to, entry.connections) = (job.destination(), connections);
         entry.socket_memory_bytes = socket_memory;
         stats.jobs.push(entry);

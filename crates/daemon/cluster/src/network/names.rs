@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::JobId;
 use cluster_addr::JobRecord;
 use daemon_node::node::Node;
 use daemon_node::task::{self, boxed};
@@ -17,7 +18,7 @@ use tokio::task::JoinSet;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The jobs' names and addresses, by job ID.
-type Hosts = BTreeMap<String, Host>;
+type Hosts = BTreeMap<JobId, Host>;
 
 /// Keeps the file of names up to date. The file of an earlier run stays until the store has listed the jobs.
 #[derive(Debug)]
@@ -33,14 +34,14 @@ impl Publisher {
 
     /// Publishes a listing of all jobs.
     pub(crate) fn replace_all(&self, records: &[JobRecord]) {
-        self.0.send_replace(records.iter().map(|record| (record.id.to_string(), host_of(record))).collect());
+        self.0.send_replace(records.iter().map(|record| (record.id, host_of(record))).collect());
     }
 
     /// Publishes a job's record, or its removal. A migration changes no name or address, and so causes no write.
-    pub(crate) fn update(&self, id: &str, record: Option<&JobRecord>) {
+    pub(crate) fn update(&self, id: JobId, record: Option<&JobRecord>) {
         self.0.send_if_modified(|hosts| match record.map(host_of) {
-            Some(host) => hosts.insert(id.to_owned(), host.clone()) != Some(host),
-            None => hosts.remove(id).is_some(),
+            Some(host) => hosts.insert(id, host.clone()) != Some(host),
+            None => hosts.remove(&id).is_some(),
         });
     }
 }

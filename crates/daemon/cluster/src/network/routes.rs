@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use api::NodeAddress;
 use cluster_addr::store::{Change, StoreError};
-use cluster_addr::{Cluster, ClusterError, JobRecord};
+use cluster_addr::{Cluster, ClusterError, JobId, JobRecord};
 use daemon_node::machine::Machine;
 use daemon_node::node::Node;
 use daemon_node::task::{self, boxed};
@@ -84,14 +84,14 @@ async fn watch_once(node: &Arc<NetworkContext>, cluster: &Cluster, names: &Publi
 }
 
 async fn take(node: &Arc<NetworkContext>, cluster: &Cluster, change: Change, names: &Publisher) {
-    let id = change.key.trim_start_matches(cluster_addr::records::JOBS).to_owned();
+    let Ok(id) = change.key.trim_start_matches(cluster_addr::records::JOBS).parse::<JobId>() else { return };
     let Some(value) = change.value else {
-        names.update(&id, None);
-        if let Some(gone) = node.job_cache.update(&id, None) {
+        names.update(id, None);
+        if let Some(gone) = node.job_cache.update(id, None) {
             cluster.note_released(&gone, change.revision);
             unroute(node, &gone);
         }
-        node.gateways.note_released(&id);
+        node.gateways.note_released(id);
         if node.job_cache.is_empty() {
             reconcile::apply(node);
         }
@@ -99,15 +99,15 @@ async fn take(node: &Arc<NetworkContext>, cluster: &Cluster, change: Change, nam
     };
     match cluster_addr::records::decode::<JobRecord>(&change.key, &value) {
         Ok(record) => {
-            names.update(&id, Some(&record));
+            names.update(id, Some(&record));
             if record.owner.node != node.name {
-                node.jobs.notify(&id, lifecycle::Event::StoreChanged);
-            } else if !node.jobs.is_here(&id) {
+                node.jobs.notify(id, lifecycle::Event::StoreChanged);
+            } else if !node.jobs.is_here(id) {
                 // The transaction may have arrived after its driver gave up.
                 node.jobs.request_sweep();
             }
             let is_first = node.job_cache.is_empty();
-            node.job_cache.update(&id, Some(record.clone()));
+            node.job_cache.update(id, Some(record.clone()));
             if is_first {
                 reconcile::apply(node);
             }
@@ -161,7 +161,7 @@ async fn route(node: &Arc<NetworkContext>, record: &JobRecord) -> Vec<String> {
 async fn announce(node: Arc<Node>, record: JobRecord, addresses: Vec<IpAddr>) {
     for pause in ANNOUNCEMENTS {
         tokio::time::sleep(pause).await;
-        if node.job_cache.get(record.id.as_str()).is_none_or(|now| now.address_node() != record.address_node()) {
+        if node.job_cache.get(record.id).is_none_or(|now| now.address_node() != record.address_node()) {
             return;
         }
         node.machine.announce(&addresses);

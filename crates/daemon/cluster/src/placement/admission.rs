@@ -172,7 +172,7 @@ fn candidate(node: &PlacementContext, ledger: &Ledger) -> Candidate {
         let demand = entry.job.demand;
         match jobs.iter().find(|job| job.file.spec.name == entry.job.name) {
             Some(job) => {
-                let measured = sample.as_ref().and_then(|sample| sample.jobs.get(job.id()));
+                let measured = sample.as_ref().and_then(|sample| sample.jobs.get(&job.id()));
                 let measured = measured.map(|job| job.load).unwrap_or_default();
                 let memory_bytes = demand.memory_bytes.saturating_sub(measured.memory_bytes);
                 candidate.add_demand(Demand::new(demand.cpu.saturating_sub(measured.runnable), memory_bytes));

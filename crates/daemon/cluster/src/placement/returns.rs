@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use api::{ApiError, DisplacedJob, Initiator};
+use api::{ApiError, DisplacedJob, Initiator, JobId};
 use cluster_addr::JobRecord;
 use cluster_addr::records::{decode, encode};
 use cluster_addr::store::{ClusterStore, StoreError, TRANSACTION_MAX, Transaction};
@@ -21,7 +21,7 @@ const UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Serialize, Deserialize)]
 struct Record {
-    job: String,
+    job: JobId,
     /// The drained node.
     node: String,
     /// The job's epoch on that node, which orders the records of a job.
@@ -34,14 +34,14 @@ struct Record {
 /// If the store is unreachable.
 #[boxed]
 pub async fn record(store: &Store, job: &JobRecord) -> Result<(), ApiError> {
-    let record = Record { job: job.id.to_string(), node: job.owner.node.clone(), epoch: job.owner.epoch };
+    let record = Record { job: job.id, node: job.owner.node.clone(), epoch: job.owner.epoch };
     let write = Transaction::default().put(format!("{PREFIX}{}/{}", record.job, record.node), encode(&record));
     store.client().transact(&write).await.map(drop).map_err(|error| store.report_error(error.into()))
 }
 
 /// Updates a job's records after it has migrated to node `to`.
 #[boxed]
-pub async fn note_migration(store: &Store, id: &str, to: &str, initiator: &Initiator) {
+pub async fn note_migration(store: &Store, id: JobId, to: &str, initiator: &Initiator) {
     if !matches!(initiator, Initiator::Operator | Initiator::Return) {
         return;
     }
@@ -55,7 +55,7 @@ pub async fn note_migration(store: &Store, id: &str, to: &str, initiator: &Initi
         delete(store, records).await
     };
     if !matches!(tokio::time::timeout(UPDATE_TIMEOUT, update).await, Ok(Ok(()))) {
-        tracing::warn!(job = id, "can't update the store, so `migd undrain --return` may move the job back");
+        tracing::warn!(job = %id, "can't update the store, so `migd undrain --return` may move the job back");
     }
 }
 
@@ -80,14 +80,9 @@ pub async fn displaced(store: &Store, name: &str) -> Result<Vec<DisplacedJob>, A
     let mut records = list(store, PREFIX).await.map_err(|error| store.report_error(error.into()))?;
     records.retain(|(_, record)| record.node == name);
     jobs.retain(|job| job.owner.node != name && !job.is_in_file());
-    jobs.retain(|job| records.iter().any(|(_, record)| record.job == job.id.as_str()));
+    jobs.retain(|job| records.iter().any(|(_, record)| record.job == job.id));
     jobs.sort_by(|a, b| a.name.cmp(&b.name));
-    let describe = |job: JobRecord| {
-        let mut displaced = DisplacedJob::default();
-        (displaced.id, displaced.name) = (job.id.to_string(), job.name);
-        displaced
-    };
-    Ok(jobs.into_iter().map(describe).collect())
+    Ok(jobs.into_iter().map(|job| DisplacedJob { id: job.id, name: job.name }).collect())
 }
 
 /// The readable records under a prefix, with their keys.

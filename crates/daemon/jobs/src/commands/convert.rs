@@ -54,7 +54,7 @@ async fn conduct(
         let reply = job.handle.request(Request::Start(StartOptions::default()), "started");
         launch::await_start(&node.jobs, job.id(), reply).await
     } else {
-        job.view().await.ok_or_else(|| locate::not_found(job.id()))
+        job.view().await.ok_or_else(|| locate::not_found(job.id().as_str()))
     };
     switched.map_err(refused)?;
     let mut report = LifecycleReport::new(entry?);

@@ -77,7 +77,7 @@ pub(crate) async fn handle(
             }
             result => result,
         },
-        None if found.node == node.name => handle_here(node, &found.id, request).await,
+        None if found.node == node.name => handle_here(node, found.id, request).await,
         None => match forward(node, found.clone(), request.clone()).await {
             Err(error) if error.kind == ErrorKind::Unavailable => {
                 Box::pin(handle_without_response(node, &found, request, error)).await
@@ -99,7 +99,7 @@ async fn await_owner(node: &Arc<JobContext>, records: &Records) -> Option<Locate
         && lost_owner::ask(node, lost).await.ok()? == Response::Resolved;
     loop {
         let found = locate::find(node, &lost.name).await.ok()?;
-        if found.id == lost.id.as_str() {
+        if found.id == lost.id {
             return is_resolved.then_some(found);
         } else if found.ended {
             return None;
@@ -120,7 +120,7 @@ async fn handle_on_owner(
     request: LifecycleRequest,
 ) -> Result<LifecycleReport, ApiError> {
     match job.node == node.name {
-        true => handle_here(node, &job.id, request).await,
+        true => handle_here(node, job.id, request).await,
         false => forward(node, job, request).await,
     }
 }
@@ -156,7 +156,7 @@ async fn report_running(node: &Arc<JobContext>, name: &str) -> Option<LifecycleR
 #[boxed]
 pub async fn handle_here(
     node: &Arc<JobContext>,
-    id: &str,
+    id: JobId,
     request: LifecycleRequest,
 ) -> Result<LifecycleReport, ApiError> {
     let job = find_here(node, id).await?;
@@ -192,8 +192,8 @@ pub async fn handle_here(
             LifecycleRequest::AddContainer(own) => {
                 let name = Box::pin(added::add(node, &job, *own)).await?;
                 let mut report = report(&job).await?;
-                report.job.id = format!("{id}/{name}");
                 report.job.name = format!("{}/{name}", report.job.name);
+                report.job.id.container = Some(name);
                 Ok(report)
             }
             LifecycleRequest::Container(name, action) => {
@@ -240,11 +240,11 @@ pub(crate) async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiEr
         return tombstones::bury(node, &records).await;
     }
     if found.node == node.name {
-        return remove_here(node, &found.id).await;
+        return remove_here(node, found.id).await;
     }
     let removed = async {
         let peer = connect(node, &found).await?;
-        Ok::<_, ApiError>(node.peers.request_without_timeout(peer, request::Remove { id: found.id.clone() }).await?)
+        Ok::<_, ApiError>(node.peers.request_without_timeout(peer, request::Remove { id: found.id }).await?)
     };
     match removed.await {
         Err(error) if error.kind == ErrorKind::Unavailable && silent_owner::has_lease(node, &found).await => {
@@ -264,12 +264,12 @@ pub(crate) async fn remove(node: &Arc<Node>, selector: &str) -> Result<(), ApiEr
 /// # Errors
 /// As [`remove`].
 #[boxed]
-pub async fn remove_here(node: &Node, id: &str) -> Result<(), ApiError> {
+pub async fn remove_here(node: &Node, id: JobId) -> Result<(), ApiError> {
     let handle = node.jobs.handle(id).ok_or_else(|| absent(node, id))?;
     handle.request(Request::Remove, "removed").await.map(drop)
 }
 
-async fn find_here(node: &Node, id: &str) -> Result<Arc<LocalJob>, ApiError> {
+async fn find_here(node: &Node, id: JobId) -> Result<Arc<LocalJob>, ApiError> {
     let job = node.jobs.get(id).ok_or_else(|| absent(node, id))?;
     // The source reports the end of a migration before this node has seen it.
     job.await_arrival().await;
@@ -277,7 +277,7 @@ async fn find_here(node: &Node, id: &str) -> Result<Arc<LocalJob>, ApiError> {
 }
 
 /// The error for a job that the store lists on this node. It has not ceased to exist just because it isn't here.
-fn absent(node: &Node, id: &str) -> ApiError {
+fn absent(node: &Node, id: JobId) -> ApiError {
     node.jobs.request_sweep();
     ApiError::new(ErrorKind::Conflict, format!("job {id} is not on node {} at this moment", node.name))
         .hint("repeat the command; `migd ps -a` shows where the job is")
@@ -449,7 +449,7 @@ async fn revert(
 /// The report about a run that has just started on this node.
 fn started(node: &Node, entry: api::JobView) -> LifecycleReport {
     let mut report = LifecycleReport::new(entry);
-    report.warnings.extend(node.jobs.get(&report.job.id).iter().flat_map(|job| refresh::outdated(&job.storage())));
+    report.warnings.extend(node.jobs.get(report.job.id.job).iter().flat_map(|job| refresh::outdated(&job.storage())));
     report
 }
 

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, JobInspection, JobResponse, JobStorage, Prevented};
+use api::{ApiError, JobId, JobInspection, JobResponse, JobStorage, Prevented};
 use daemon_node::node::Node;
 use daemon_node::node::locate::{self, Located, local};
 use daemon_node::node::registry::Phase;
@@ -23,10 +23,10 @@ use crate::context::JobContext;
 pub async fn forward(node: &Arc<Node>, selector: &str, query: Value) -> Result<JobResponse, ApiError> {
     let found = locate::find(node, selector).await?;
     let response = if found.node == node.name {
-        local(&node.jobs, &found.id)?.shim().forward(&query).await?
+        local(&node.jobs, found.id)?.shim().forward(&query).await?
     } else {
         let owner = node.members.find(&found.node).await?;
-        node.peers.request(owner.peer, request::Ask { id: found.id.clone(), question: query }).await?
+        node.peers.request(owner.peer, request::Ask { id: found.id, question: query }).await?
     };
     Ok(JobResponse { job: found.label(), node: found.node, answer: response })
 }
@@ -41,10 +41,10 @@ pub async fn inspect_located(node: &Arc<JobContext>, job: &Located) -> Result<Jo
         return Ok(JobInspection { job, spec: None, detail: None });
     }
     if job.node == node.name {
-        return inspect_here(node, &job.id).await;
+        return inspect_here(node, job.id).await;
     }
     let owner = node.members.find(&job.node).await?;
-    Ok(node.peers.request(owner.peer, request::Inspect { id: job.id.clone() }).await?)
+    Ok(node.peers.request(owner.peer, request::Inspect { id: job.id }).await?)
 }
 
 /// [`inspect_located`] for a job of this node.
@@ -52,9 +52,9 @@ pub async fn inspect_located(node: &Arc<JobContext>, job: &Located) -> Result<Jo
 /// # Errors
 /// [`api::ErrorKind::NotFound`].
 #[boxed]
-pub async fn inspect_here(node: &Arc<JobContext>, id: &str) -> Result<JobInspection, ApiError> {
+pub async fn inspect_here(node: &Arc<JobContext>, id: JobId) -> Result<JobInspection, ApiError> {
     let job = local(&node.jobs, id)?;
-    let view = job.view().await.ok_or_else(|| locate::not_found(id))?;
+    let view = job.view().await.ok_or_else(|| locate::not_found(id.as_str()))?;
     let alive = !matches!(job.status().phase, Phase::Ended(_) | Phase::Unclear);
     let detail = match alive {
         true => match job.shim().inspect().await {
@@ -75,7 +75,7 @@ pub async fn inspect_here(node: &Arc<JobContext>, id: &str) -> Result<JobInspect
                 }
             }
         }
-        let load = node.load.sample().and_then(|sample| Some(sample.jobs.get(id)?.load));
+        let load = node.load.sample().and_then(|sample| Some(sample.jobs.get(&id)?.load));
         if let (Some(detail), Some(load)) = (detail.as_object_mut(), load) {
             detail.insert(CPU_DEMAND.to_owned(), serde_json::json!(load.runnable));
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::added_containers::{ContainerAction, ContainerState, split_selector};
-use api::{ApiError, AttachEvent, ErrorKind, LifecycleReport, LifecycleRequest, StopOptions};
+use api::{ApiError, AttachEvent, ErrorKind, JobId, LifecycleReport, LifecycleRequest, PartId, StopOptions};
 use daemon_node::node::{Node, locate};
 use daemon_node::task::boxed;
 use daemon_storage::binds::classify;
@@ -40,7 +40,7 @@ pub async fn handle(
     match request {
         // The last one that runs stands for its job.
         LifecycleRequest::Stop(_) | LifecycleRequest::Restart(_) if container.is_last => {
-            commands::handle(node, &container.job, request).await
+            commands::handle(node, container.job.as_str(), request).await
         }
         LifecycleRequest::Stop(options) => container.stop(options).await,
         LifecycleRequest::Restart(options) => {
@@ -51,7 +51,7 @@ pub async fn handle(
         LifecycleRequest::Update(changes) if !container.is_first => {
             container.act(ContainerAction::Update(changes)).await
         }
-        LifecycleRequest::Update(_) => commands::handle(node, &container.job, request).await,
+        LifecycleRequest::Update(_) => commands::handle(node, container.job.as_str(), request).await,
         _ => {
             let message = format!("this applies to a whole job, and not to its container {selector}");
             Err(ApiError::new(ErrorKind::Invalid, message).hint(format!("give {}", split_selector(selector).0)))
@@ -71,20 +71,19 @@ pub async fn remove(node: &Arc<JobContext>, selector: &str) -> Result<(), ApiErr
     }
 }
 
-/// Checks that the job has the container, if the selector names one.
+/// Checks that the job has the container, if the ID names one.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`], or if the job's node doesn't respond.
 #[boxed]
-pub async fn require(node: &Arc<JobContext>, selector: &str) -> Result<(), ApiError> {
-    Selected::find(node, selector).await.map(drop)
+pub async fn require(node: &Arc<JobContext>, id: &PartId) -> Result<(), ApiError> {
+    Selected::find(node, &id.to_string()).await.map(drop)
 }
 
 /// One of a job's several containers.
 struct Selected<'a> {
     node: &'a Arc<JobContext>,
-    /// The job's ID.
-    job: String,
+    job: JobId,
     name: &'a str,
     is_first: bool,
     /// Whether the job has no other one.
@@ -109,11 +108,11 @@ impl<'a> Selected<'a> {
         };
         let is_last = all.iter().all(|container| container.state.is_active() == (container.name == name));
         let is_first = index == 0 && definition.is_none_or(|definition| definition.has_first());
-        Ok(Some(Selected { node, job: job.id.clone(), name, is_first, is_only: all.len() == 1, is_last }))
+        Ok(Some(Selected { node, job: job.id.job, name, is_first, is_only: all.len() == 1, is_last }))
     }
 
     async fn act(&self, action: ContainerAction) -> Result<LifecycleReport, ApiError> {
-        send(self.node, &self.job, LifecycleRequest::Container(self.name.to_owned(), action)).await
+        send(self.node, self.job.as_str(), LifecycleRequest::Container(self.name.to_owned(), action)).await
     }
 
     /// Returns when the container has exited.
@@ -123,7 +122,7 @@ impl<'a> Selected<'a> {
         if own.is_none_or(|own| own.state != ContainerState::Running) {
             return Ok(report);
         }
-        let id = format!("{}/{}", self.job, self.name);
+        let id = PartId { job: self.job, container: Some(self.name.to_owned()) };
         let request = attach::Request { id, from_offset: u64::MAX, follow: true, tail: None, input: false };
         let node: &Arc<Node> = self.node;
         let mut attachment = attach::following(Arc::clone(node), report.job.node.clone(), request);
@@ -132,7 +131,7 @@ impl<'a> Selected<'a> {
                 return Err(error);
             }
         }
-        send(self.node, &self.job, LifecycleRequest::Describe).await.map(|it| LifecycleReport::new(it.job))
+        send(self.node, self.job.as_str(), LifecycleRequest::Describe).await.map(|it| LifecycleReport::new(it.job))
     }
 }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use api::upgrade::{UpgradeBegun, UpgradeOptions, UpgradeStatus, VersionChange};
-use api::{ApiError, ErrorKind, FilePlan, HeldFile, Source, Usage};
+use api::{ApiError, ErrorKind, FilePlan, HeldFile, JobId, Source, Usage};
 use daemon_node::node::containers::{qualify, statuses};
 use daemon_node::node::locate;
 use daemon_node::node::registry::LocalJob;
@@ -23,7 +23,7 @@ use crate::run::{containers, refresh};
 #[boxed]
 pub async fn begin(node: &Arc<JobContext>, selector: &str, options: UpgradeOptions) -> Result<UpgradeBegun, ApiError> {
     let (found, id) = locate::find_part(node, selector).await?;
-    if id != found.id {
+    if id.container.is_some() {
         let (job, name) = (&found.name, qualify(&found.name, selector));
         let message = format!("container {name} on node {} can't be upgraded singly", found.node);
         let hint =
@@ -40,13 +40,13 @@ pub async fn begin(node: &Arc<JobContext>, selector: &str, options: UpgradeOptio
         Err(ApiError::new(ErrorKind::Conflict, format!("job {name} was lost with node {former}"))
             .hint(format!("start it first: migd start {name}")))
     } else if found.node == node.name {
-        begin_here(node, &found.id, options).await?
+        begin_here(node, found.id, options).await?
     } else {
         let peer = node.members.find(&found.node).await?.peer;
-        let request = request::Upgrade { id: found.id.clone(), options: Box::new(options) };
+        let request = request::Upgrade { id: found.id, options: Box::new(options) };
         node.peers.request_without_timeout(peer, request).await?
     };
-    Ok(UpgradeBegun::new(found.name, found.id, found.node, status))
+    Ok(UpgradeBegun::new(found.name, id, found.node, status))
 }
 
 /// As [`begin`], for a job of this node. Returns [`UpgradeBegun::status`].
@@ -56,7 +56,7 @@ pub async fn begin(node: &Arc<JobContext>, selector: &str, options: UpgradeOptio
 #[boxed]
 pub async fn begin_here(
     owner: &Arc<JobContext>,
-    id: &str,
+    id: JobId,
     mut options: UpgradeOptions,
 ) -> Result<Result<UpgradeStatus, ApiError>, ApiError> {
     let job = locate::local(&owner.jobs, id)?;
@@ -145,7 +145,7 @@ async fn written_data(job: &LocalJob) -> Option<String> {
 /// # Errors
 /// If the node's disk fails.
 #[boxed]
-pub async fn record(node: &Arc<JobContext>, id: &str, change: VersionChange) -> Result<(), ApiError> {
+pub async fn record(node: &Arc<JobContext>, id: JobId, change: VersionChange) -> Result<(), ApiError> {
     let job = locate::local(&node.jobs, id)?;
     let before = job.handle.description();
     job.handle.redefine(Durability::Disk, |description| description.upgrade(change)).await?;

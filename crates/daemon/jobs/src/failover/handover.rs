@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, JobDefinition, JobView, NodeAddress, Recovery};
+use api::{ApiError, ErrorKind, JobDefinition, JobId, JobView, NodeAddress, Recovery};
 use daemon_node::node::locate;
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::store::leases::Basis;
@@ -33,12 +33,12 @@ const SHIM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Watches the jobs with automatic failover.
 #[boxed]
 pub async fn run(node: Arc<JobContext>) -> ! {
-    let mut watched = HashMap::<String, JoinHandle<()>>::new();
+    let mut watched = HashMap::<_, JoinHandle<()>>::new();
     loop {
         watched.retain(|_, task| !task.is_finished());
         for job in node.jobs.all().iter().filter(|job| is_protected(job)) {
-            let id = job.id().to_owned();
-            watched.entry(id.clone()).or_insert_with(|| task::spawn(watch(Arc::clone(&node), id)));
+            let id = job.id();
+            watched.entry(id).or_insert_with(|| task::spawn(watch(Arc::clone(&node), id)));
         }
         sleep(TIMING.failover_interval / 2).await;
     }
@@ -50,7 +50,7 @@ pub async fn run(node: Arc<JobContext>) -> ! {
 /// If the job runs, or why that node has not started it.
 pub(crate) async fn start(
     node: &Arc<JobContext>,
-    id: &str,
+    id: JobId,
     target: &str,
     recovery: Recovery,
 ) -> Result<JobView, ApiError> {
@@ -78,9 +78,9 @@ fn is_protected(job: &LocalJob) -> bool {
 }
 
 /// Follows a job through its runs. One that fails to restart gets the time of a lease, unless a disk has failed.
-async fn watch(node: Arc<JobContext>, id: String) {
+async fn watch(node: Arc<JobContext>, id: JobId) {
     let mut failing_since = None;
-    while let Some(job) = node.jobs.get(&id).filter(|job| is_protected(job)) {
+    while let Some(job) = node.jobs.get(id).filter(|job| is_protected(job)) {
         let status = job.handle.status().clone();
         let is_failing = status.restart_at_ms.is_some() && status.start_error.is_some() && !node.store.is_unreachable();
         failing_since = is_failing.then(|| failing_since.unwrap_or_else(Instant::now));

@@ -42,7 +42,7 @@ pub(crate) async fn ask(node: &Node, job: &JobRecord) -> Result<Response, ApiErr
             if heard.is_none() {
                 connection.request(request::Sweep).await.ok()?;
             }
-            let reply = connection.request(request::Inspect { id: job.id.to_string() }).await.ok()?;
+            let reply = connection.request(request::Inspect { id: job.id }).await.ok()?;
             Some(Result::<JobInspection, ApiError>::from(reply))
         };
         let inspected = timeout(REQUEST_TIMEOUT, inspected).await.ok().flatten();

@@ -187,7 +187,7 @@ async fn tidy(node: &Node) -> Result<Vec<JobRecord>, ApiError> {
     let mut all = Records::list(store).await?;
     let nodes = cluster.nodes().await.map_err(explain)?;
     let unlisted = restarts.iter().filter(|(id, _)| all.iter().all(|records| records.id != *id));
-    all.extend(Vec::from_iter(unlisted.map(|(id, _)| Records::empty(id.clone()))));
+    all.extend(Vec::from_iter(unlisted.map(|(id, _)| Records::empty(*id))));
     let is_old = |since_ms: u64| Duration::from_millis(unix_ms().saturating_sub(since_ms)) > KEPT;
     let are_all_up = !node.members.any(|member| !member.is_alive());
     let mut due = Vec::new();
@@ -276,7 +276,7 @@ pub(crate) async fn replace<'a>(
     mut definition: JobDefinition,
     attempt: Attempt<'a>,
 ) -> Result<JobView, ApiError> {
-    (definition.replaces, definition.request.name) = (Some(job.id.clone()), Some(job.name.clone()));
+    (definition.replaces, definition.request.name) = (Some(job.id), Some(job.name.clone()));
     let only = attempt.only.filter(|only| !search::means_best(&node.placement, only));
     let best = fallback::best_nodes(&node.storage, &definition, attempt.recovery.unwrap_or_default()).await?;
     let (mut failures, is_automatic) = (Vec::new(), !definition.failover.is_manual());
@@ -289,7 +289,7 @@ pub(crate) async fn replace<'a>(
             let target = &choice.name;
             match Box::pin(start_on(node, target, definition.clone(), attempt.recovery)).await {
                 Ok(new) => {
-                    tracing::warn!(job = new.id, name = new.name, on = target, "restarted a lost job");
+                    tracing::warn!(job = %new.id, name = new.name, on = target, "restarted a lost job");
                     if is_automatic {
                         node.events.emit(failover_event(job, &new, best.get(rank).and_then(|it| it.since_ms)));
                     }
@@ -350,7 +350,7 @@ async fn start_on(
 
 /// `since_ms` is the time of the stale copies on which the job has started.
 fn failover_event(lost: &JobRecord, new: &JobView, since_ms: Option<u64>) -> api::Event {
-    let event = api::Event::of_job("failover", &new.node, &new.name, &new.id);
+    let event = api::Event::of_job("failover", &new.node, &new.name, new.id.job.as_str());
     let age_ms = since_ms.map(|since_ms| event.time_ms.saturating_sub(since_ms));
     event.with("source", &lost.owner.node).with("replaces", lost.id.short()).with_some("data_age_ms", age_ms)
 }

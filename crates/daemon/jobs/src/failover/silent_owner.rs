@@ -111,7 +111,7 @@ pub(crate) async fn start(
 }
 
 async fn read(node: &Node, job: &Located) -> Result<Basis, ApiError> {
-    Basis::read(&node.store, &job.id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))?).await
+    Basis::read(&node.store, &job.id).await
 }
 
 fn has_witness(basis: &Basis) -> bool {

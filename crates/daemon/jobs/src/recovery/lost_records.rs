@@ -3,7 +3,7 @@
 
 use api::{ErrorKind, ShimRequest};
 use cluster_addr::cluster::RestoreOutcome;
-use cluster_addr::{JobRecord, Owner};
+use cluster_addr::{JobId, JobRecord, Owner};
 use daemon_node::node::Node;
 use daemon_node::node::members::Members;
 use daemon_node::node::registry::{LocalJob, Phase, Registry};
@@ -70,20 +70,17 @@ pub async fn find(node: &Node, job: &LocalJob, epoch: u64) -> Result<Found, Stri
 }
 
 /// The job's owner according to node `name`, if that node has the job. The epoch is 0 if it has only a shim for it.
-async fn owner_according_to(members: &Members, peers: &Peers, name: &str, id: &str) -> Result<Option<Owner>, String> {
+async fn owner_according_to(members: &Members, peers: &Peers, name: &str, id: JobId) -> Result<Option<Owner>, String> {
     let peer = members.find(name).await.map_err(|error| error.to_string())?.peer;
     let owner = |epoch| Some(Owner { node: name.to_owned(), epoch });
-    let inspect = request::Inspect { id: id.to_owned() };
+    let inspect = request::Inspect { id };
     match peers.request(peer, inspect).await {
         Ok(found) => return Ok(owner(found.job.epoch)),
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => {}
         Err(error) => return Err(error.to_string()),
     }
     // A job that is being received can't be inspected yet, but has a shim.
-    match peers
-        .request(peer, request::Ask { id: id.to_owned(), question: serde_json::json!(ShimRequest::Sockets) })
-        .await
-    {
+    match peers.request(peer, request::Ask { id, question: serde_json::json!(ShimRequest::Sockets) }).await {
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => Ok(None),
         Ok(_) | Err(PeerError::Api(_)) => Ok(owner(0)),
         Err(error) => Err(error.to_string()),

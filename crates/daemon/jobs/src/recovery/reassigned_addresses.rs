@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 
-use api::{ApiError, ErrorKind};
+use api::{ApiError, ErrorKind, JobId};
 use daemon_cluster::pki::enroll;
 use daemon_node::node::Node;
 use daemon_node::node::registry::{LocalJob, Phase};
@@ -21,14 +21,14 @@ const JOBS_MAX: usize = 4000;
 /// # Errors
 /// If the store is unreachable.
 #[boxed]
-pub async fn released_jobs(store: &Store, key: &str, mut jobs: Vec<String>) -> Result<Vec<String>, ApiError> {
+pub async fn released_jobs(store: &Store, key: &str, mut jobs: Vec<JobId>) -> Result<Vec<JobId>, ApiError> {
     let cluster = store.cluster()?;
     let (membership, _) = cluster.membership().await.map_err(|error| store.report_error(error))?;
     if !membership.expelled.contains_key(key) {
         return Err(ApiError::new(ErrorKind::Conflict, "that node was not expelled"));
     }
     let (records, _) = cluster.jobs().await.map_err(|error| store.report_error(error))?;
-    jobs.retain(|job| !records.iter().any(|record| record.id.as_str() == job));
+    jobs.retain(|job| !records.iter().any(|record| record.id == *job));
     Ok(jobs)
 }
 
@@ -41,13 +41,13 @@ pub async fn query_peers(node: &Node, peers: Vec<SocketAddr>) {
     if running.is_empty() {
         return;
     }
-    let jobs = running.iter().map(|job| job.id().to_owned()).collect();
+    let jobs = running.iter().map(|job| job.id()).collect();
     let request = request::Released { key: credentials.key().to_string(), jobs };
     for peer in peers {
-        let released: Result<Vec<String>, _> =
+        let released: Result<Vec<JobId>, _> =
             enroll::request_anonymously(peer, credentials.ca_fingerprint(), &node.name, &request).await;
         if let Ok(released) = released {
-            for job in running.iter().filter(|job| released.iter().any(|id| id == job.id())) {
+            for job in running.iter().filter(|job| released.contains(&job.id())) {
                 cut_off(job, "the cluster declared this node lost").await;
             }
             return;

@@ -30,11 +30,11 @@ const DECISION_TIMEOUT: Duration = Duration::from_secs(15);
 /// [`ErrorKind::Conflict`] if the job isn't migrating or the migration isn't stuck; [`ErrorKind::Unavailable`] if the
 /// target doesn't respond.
 pub(crate) async fn resolve(node: &Arc<Node>, job: &Located, gone: Option<String>) -> Result<String, ApiError> {
-    if let Some(local) = node.jobs.get(&job.id) {
+    if let Some(local) = node.jobs.get(job.id) {
         return resolve_here(node, &local, gone.as_deref()).await;
     }
     let owner = node.members.find(&job.node).await?;
-    let request = request::ResolveMove { id: job.id.clone(), gone };
+    let request = request::ResolveMove { id: job.id, gone };
     Ok(node.peers.request(owner.peer, request).await?)
 }
 
@@ -86,7 +86,7 @@ pub async fn resolve_here(node: &Node, job: &LocalJob, gone: Option<&str>) -> Re
 }
 
 async fn is_store_reachable(store: &Store, job: &LocalJob) -> bool {
-    let (Ok(cluster), Ok(id)) = (store.cluster(), job.id().parse()) else { return false };
+    let (Ok(cluster), id) = (store.cluster(), job.id()) else { return false };
     matches!(tokio::time::timeout(RESPONSE_TIMEOUT, cluster.job(&id)).await, Ok(Ok(_)))
 }
 

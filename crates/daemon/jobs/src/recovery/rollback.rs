@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::ApiError;
-use cluster_addr::{JobRecord, Owner};
+use cluster_addr::{JobId, JobRecord, Owner};
 use daemon_node::node::members::Members;
 use daemon_node::node::phase::Detail;
 use daemon_node::node::registry::{LocalJob, Phase, Registry};
@@ -33,7 +33,7 @@ const WITHDRAWN: &[u8] = b"withdrawn";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Whether a job that migrates to this node, which would own it at `epoch`, has started running.
-pub fn has_begun(jobs: &Registry, id: &str, epoch: u64) -> Begun {
+pub fn has_begun(jobs: &Registry, id: JobId, epoch: u64) -> Begun {
     let Some(job) = jobs.get(id) else { return Begun::Unknown };
     let status = job.status();
     match std::fs::read(job.paths.begun(epoch)) {
@@ -53,7 +53,7 @@ pub fn has_begun(jobs: &Registry, id: &str, epoch: u64) -> Begun {
 ///
 /// # Errors
 /// If the job's directory can't be written.
-pub fn withdraw(jobs: &Registry, id: &str, epoch: u64) -> io::Result<Begun> {
+pub fn withdraw(jobs: &Registry, id: JobId, epoch: u64) -> io::Result<Begun> {
     if has_begun(jobs, id, epoch) == Begun::NotYet
         && let Some(job) = jobs.get(id)
     {
@@ -73,9 +73,9 @@ pub fn withdraw(jobs: &Registry, id: &str, epoch: u64) -> io::Result<Begun> {
 /// # Errors
 /// If the node doesn't respond.
 #[boxed]
-pub async fn withdraw_at(members: &Members, peers: &Peers, at: &str, id: &str, epoch: u64) -> Result<Begun, ApiError> {
+pub async fn withdraw_at(members: &Members, peers: &Peers, at: &str, id: JobId, epoch: u64) -> Result<Begun, ApiError> {
     let peer = members.find(at).await?.peer;
-    Ok(peers.request(peer, request::Withdraw { id: id.to_owned(), epoch }).await?)
+    Ok(peers.request(peer, request::Withdraw { id, epoch }).await?)
 }
 
 /// Whether a job whose shim has exited was migrating to this node and never ran.
@@ -112,8 +112,8 @@ pub(crate) async fn leave_to_source(node: &Arc<Node>, job: &LocalJob) -> bool {
 
 /// Asks a job's new owner whether it has run there.
 #[boxed]
-pub async fn query_target(members: &Members, peers: &Peers, id: &str, owner: &Owner) -> Begun {
-    let request = request::HasBegun { id: id.to_owned(), epoch: owner.epoch };
+pub async fn query_target(members: &Members, peers: &Peers, id: JobId, owner: &Owner) -> Begun {
+    let request = request::HasBegun { id, epoch: owner.epoch };
     let Ok(found) = members.find(&owner.node).await else { return Begun::Unknown };
     peers.request(found.peer, request).await.unwrap_or(Begun::Unknown)
 }

@@ -41,7 +41,7 @@ async fn sweep(node: &Arc<JobContext>) -> Result<bool, ApiError> {
     let census = Census::read(&node.store).await?;
     let handles = node.jobs.handles();
     let mut is_registered = handles.iter().all(|(id, handle)| {
-        let is_home = node.jobs.get(id).is_some_and(|job| matches!(job.status().phase, Phase::Home { .. }));
+        let is_home = node.jobs.get(*id).is_some_and(|job| matches!(job.status().phase, Phase::Home { .. }));
         let status = handle.status();
         is_home || status.state.is_retired || status.registered_in == census.restore
     });
@@ -53,17 +53,17 @@ async fn sweep(node: &Arc<JobContext>) -> Result<bool, ApiError> {
         }
     }
     // A backup may list a job that was replaced since, and whose driver no longer uses the store.
-    let is_retired = |records: &Records| node.jobs.handle(records.id.as_str()).is_some_and(|it| it.state().is_retired);
-    for records in all.iter().filter(|records| !node.jobs.is_here(records.id.as_str()) || is_retired(records)) {
+    let is_retired = |records: &Records| node.jobs.handle(records.id).is_some_and(|it| it.state().is_retired);
+    for records in all.iter().filter(|records| !node.jobs.is_here(records.id) || is_retired(records)) {
         let is_from_backup = census.awaits(&node.name) && !is_older_than_disk(node, records);
         if let Some(orphan) = Orphan::of(&records.seen_from(&node.name), is_from_backup) {
             let orphan = if is_retired(records) && orphan != Orphan::Outdated { Orphan::Removed } else { orphan };
             // Once the node is in the census, the job would count as lost when its shim exits, and be restarted.
             if orphan == Orphan::Missing
-                && let Some(shim) = node.machine.shims().iter().find(|shim| shim.job == records.id.as_str())
+                && let Some(shim) = node.machine.shims().iter().find(|shim| shim.job == records.id)
             {
                 tracing::warn!(
-                    job = shim.job,
+                    job = %shim.job,
                     process = shim.process,
                     "waiting for the shim of a job without files to exit"
                 );
@@ -112,7 +112,7 @@ async fn correct(node: &Arc<Node>, records: &Records, orphan: Orphan) -> Result<
     let (store, id) = (&*node.store, &records.id);
     let has_claim = records.claim().is_some_and(|claim| claim.owner.node == node.name);
     let may_serve = has_claim && orphan != Orphan::Removed;
-    if let Some(shim) = node.machine.shims().iter().find(|shim| may_serve && shim.job == id.as_str()) {
+    if let Some(shim) = node.machine.shims().iter().find(|shim| may_serve && shim.job == *id) {
         hold_until_exit(node, shim);
         return Ok(());
     }
@@ -140,19 +140,19 @@ async fn correct(node: &Arc<Node>, records: &Records, orphan: Orphan) -> Result<
 /// until the job exits. Its shim's socket is gone too.
 fn hold_until_exit(node: &Arc<Node>, shim: &RunningShim) {
     tracing::error!(
-        job = shim.job,
+        job = %shim.job,
         process = shim.process,
         "the job is still running, but its files in {} are gone, so it can't be controlled or migrated; to stop it, \
          kill this process",
         shim.directory.display()
     );
-    let (node, id) = (Arc::clone(node), shim.job.clone());
-    node.jobs.add_stray(&id);
+    let (node, id) = (Arc::clone(node), shim.job);
+    node.jobs.add_stray(id);
     task::spawn(async move {
         while node.machine.shims().iter().any(|shim| shim.job == id) {
             tokio::time::sleep(STRAY_POLL_INTERVAL).await;
         }
-        node.jobs.remove_stray(&id);
+        node.jobs.remove_stray(id);
         node.jobs.request_sweep();
     });
 }

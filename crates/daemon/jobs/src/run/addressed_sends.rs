@@ -62,7 +62,7 @@ async fn report(node: &JobContext, job: &LocalJob) {
         node.name
     );
     tracing::warn!("{notice}");
-    node.events.emit(Event::of_job("needs_kernel_tcp", &node.name, name, job.id()));
+    node.events.emit(Event::of_job("needs_kernel_tcp", &node.name, name, job.id().as_str()));
     // The daemon's log and the event have the notice too.
     let _ = job.shim().add_notice(notice).await;
 }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use api::{Connection, ErrorKind, JobDefinition, JobFile, Reply, RestartPolicy, ShimRequest};
+use api::{Connection, ErrorKind, JobDefinition, JobFile, JobId, Reply, RestartPolicy, ShimRequest};
 use daemon_node::node::files::{self, Saved};
 use daemon_node::node::registry::LocalJob;
 use daemon_node::node::{Node, locate};
 use daemon_node::store::manifests::Records;
 use daemon_node::store::stored_definition::StoredDefinition;
+use daemon_node::task;
 use daemon_node::task::{Backoff, boxed};
-use daemon_node::{ids, task};
 use daemon_storage::upkeep::crashes;
 use host::paths::JobPaths;
 use lifecycle::{Durability, Intent, Machine, Request};
@@ -32,10 +32,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn all(node: &Arc<JobContext>, restore: u64) -> anyhow::Result<()> {
     let mut found = Vec::new();
     for entry in fs::read_dir(node.paths.jobs())? {
-        let id = entry?.file_name().to_string_lossy().into_owned();
-        let paths = node.paths.job(&id);
-        let Some(file) = read_file(node, &paths, &id).await else { continue };
-        let Saved { state, description } = Saved::read(&paths, file, restore)?;
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        let paths = node.paths.job(&name);
+        let Some(file) = read_file(node, &paths, name.parse().ok()).await else { continue };
+        let id = file.spec.id;
+        let Saved { state, description } = Saved::read(&paths, file, restore);
         let job = LocalJob::new(Driver::new(node, Machine::resume(state, description)).spawn()?, &node.paths)?;
         // Before any request is served, so that clients that follow events don't take an old exit for a new one.
         let ended = files::read_exit(&paths).inspect(|ended| node.events.emit(supervise::exit_event(&job, ended)));
@@ -43,7 +44,7 @@ pub async fn all(node: &Arc<JobContext>, restore: u64) -> anyhow::Result<()> {
         if ended.is_none() && connect_shim(&paths).await.is_ok_and(|shim| shim.is_none()) {
             crashes::note(&node.storage, job.storage()).await;
         }
-        node.jobs.set_run(&id, Some(Arc::clone(&job)));
+        node.jobs.set_run(id, Some(Arc::clone(&job)));
         found.push((job, ended.is_some()));
     }
     // Only now, because the cleanup after one job checks the others.
@@ -96,20 +97,20 @@ async fn start_stopped(node: Arc<Node>, job: Arc<LocalJob>, starts: u64) {
 }
 
 /// Reads a job's file, or else asks its shim for it. A running job must not count as gone, because its address would be
-/// assigned to another job.
-async fn read_file(node: &Node, paths: &JobPaths, id: &str) -> Option<JobFile> {
-    let (path, is_job) = (paths.root().display(), ids::is_job(id));
+/// assigned to another job. `id` is the name of the directory, if that is an ID.
+async fn read_file(node: &Node, paths: &JobPaths, id: Option<JobId>) -> Option<JobFile> {
+    let path = paths.root().display();
     let error = match JobFile::read(paths) {
-        Ok(file) if is_job && file.spec.id == id => return Some(file),
+        Ok(file) if id == Some(file.spec.id) => return Some(file),
         Ok(_) => io::Error::other("it has another job's file"),
         Err(error) => error,
     };
     match ask_shim(paths).await {
-        Ok(Some(file)) if is_job && file.spec.id == id => {
+        Ok(Some(file)) if id == Some(file.spec.id) => {
             tracing::warn!(%path, %error, "the job's file is unusable, and is restored from its shim");
             return Some(file);
         }
-        Err(_) if is_job => {
+        Err(_) if let Some(id) = id => {
             tracing::error!(
                 %path, %error,
                 "the job's file is unusable and its shim doesn't respond, so the job can't be listed or moved; \
@@ -117,7 +118,7 @@ async fn read_file(node: &Node, paths: &JobPaths, id: &str) -> Option<JobFile> {
             );
             node.jobs.add_stray(id);
         }
-        _ if is_job && is_unwritten(paths) || paths.root().extension().is_some_and(|it| it == files::DELETED) => {
+        _ if id.is_some() && is_unwritten(paths) || paths.root().extension().is_some_and(|it| it == files::DELETED) => {
             if let Err(error) = fs::remove_dir_all(paths.root()) {
                 tracing::warn!(%path, %error, "can't remove the remains of a job");
             }

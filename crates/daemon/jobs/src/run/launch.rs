@@ -142,15 +142,14 @@ pub async fn run_here(
         None => find_user(node, request).await?,
     };
     restart_record::encode(&definition)?;
-    let (replaces, definition) = (definition.replaces.clone(), Some(Arc::new(definition)));
-    let description =
-        Description { id: id.clone(), name, definition, file: None, storage: Arc::default(), last_exit: None };
+    let (replaces, definition) = (definition.replaces, Some(Arc::new(definition)));
+    let description = Description { id, name, definition, file: None, storage: Arc::default(), last_exit: None };
     let driver = Driver::new(node, Machine::create(description));
     let started = driver.handle().request(Request::Start(options), "started");
     driver.spawn()?;
-    let job = await_start(&node.jobs, id.as_str(), started).await?;
+    let job = await_start(&node.jobs, id, started).await?;
     if let Err(error) = supersede_lost(node, &job.name, replaces).await {
-        tracing::warn!(job = job.id, %error, "can't record yet that the job replaces a lost one");
+        tracing::warn!(job = %job.id, %error, "can't record yet that the job replaces a lost one");
     }
     Ok(job)
 }
@@ -170,7 +169,7 @@ pub(crate) async fn check_standby(node: &Node, definition: &JobDefinition) -> Re
 /// Why the job did not start.
 pub(crate) async fn await_start<T>(
     jobs: &Registry,
-    id: &str,
+    id: JobId,
     reply: impl Future<Output = Result<T, ApiError>>,
 ) -> Result<JobView, ApiError> {
     let has_started = |phase: &Phase| *phase != Phase::Starting;

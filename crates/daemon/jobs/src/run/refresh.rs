@@ -142,9 +142,9 @@ async fn update_bind(
     comparison: Comparison,
 ) -> Result<Bind, ApiError> {
     let known = bind.copy.clone().filter(|_| comparison == Comparison::Quick);
-    let mut updated = provide::from_origin(&node.storage, job.id(), bind, known).await?;
+    let mut updated = provide::from_origin(&node.storage, job.id().as_str(), bind, known).await?;
     if comparison == Comparison::InPlace && !bind.is_file && bind.copy.is_some() && updated.copy.is_none() {
-        let (name, origin) = (copies::new_name(job.id(), bind), PathBuf::from(&updated.resolved));
+        let (name, origin) = (copies::new_name(job.id().as_str(), bind), PathBuf::from(&updated.resolved));
         updated.copy = Some(name.clone());
         blocking(&node.storage, move |node| copies::create_from(&node.volumes, &name, &origin)).await?;
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use api::{ApiError, ErrorKind, StorageFile};
+use api::{ApiError, ErrorKind, JobId, StorageFile};
 use daemon_cluster::placement::admission;
 use daemon_node::node::description::Description;
 use daemon_node::node::files::{self, Saved};
@@ -33,20 +33,20 @@ const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// If the job runs, `to` refuses it, or a node or the store doesn't respond. One of the two holds the job then.
 #[boxed]
-pub async fn between(node: &Node, id: &str, from: &str, to: &str) -> Result<(), ApiError> {
+pub async fn between(node: &Node, id: JobId, from: &str, to: &str) -> Result<(), ApiError> {
     if from != node.name {
-        return ask(node, from, request::Relocate { id: id.to_owned(), to: to.to_owned() }).await;
+        return ask(node, from, request::Relocate { id, to: to.to_owned() }).await;
     }
     let handle = locate::local(&node.jobs, id)?.handle.clone();
     let reservation = handle.request(Request::Begin(Operation::Relocation), "moved").await?;
     let (job, state, description) = (locate::local(&node.jobs, id)?, handle.state(), handle.description());
     let offer = Offer {
-        job: description.claim(state.version.epoch).ok_or_else(|| locate::not_found(id))?,
+        job: description.claim(state.version.epoch).ok_or_else(|| locate::not_found(id.as_str()))?,
         state,
         spec: job.spec(),
         definition: job.definition(),
         storage: job.storage(),
-        exit: job.ended().ok_or_else(|| locate::not_found(id))?,
+        exit: job.ended().ok_or_else(|| locate::not_found(id.as_str()))?,
         last_exit: description.last_exit,
     };
     let received = ask(node, to, request::Receive(Box::new(offer))).await;
@@ -67,18 +67,18 @@ pub async fn receive(node: &Arc<JobContext>, offer: Offer) -> Result<(), ApiErro
         admission::check_new(&node.placement, definition).await?;
     }
     let _images = distribution::ensure_all(&node.storage, &storage).await?;
-    let log: Vec<ByteBuf> = ask(node, &job.owner.node, request::ReadLog(spec.id.clone())).await?;
-    if let Some(leftover) = node.jobs.handle(&spec.id) {
+    let log: Vec<ByteBuf> = ask(node, &job.owner.node, request::ReadLog(spec.id)).await?;
+    if let Some(leftover) = node.jobs.handle(spec.id) {
         leftover.notify(Event::StoreChanged);
         // After a timeout the job is refused below.
         let _ = tokio::time::timeout(DECISION_TIMEOUT, leftover.closed()).await;
     }
     // The source may be the origin, and is often shut down next.
-    let storage = binds::transfer::fetch_all(&node.storage, &spec.id, storage, &job.owner.node).await?;
+    let storage = binds::transfer::fetch_all(&node.storage, spec.id, storage, &job.owner.node).await?;
     let mounts = StorageFile { storage, ..Default::default() };
-    let output = containers::output_files(&node.paths.job(&spec.id), definition.as_ref());
+    let output = containers::output_files(&node.paths.job(spec.id.as_str()), definition.as_ref());
     let description =
-        Description { last_exit, ..Description::of(shim::job_file(node, spec, &job)?, definition, mounts)? };
+        Description { last_exit, ..Description::of(shim::job_file(node, spec, &job)?, definition, mounts) };
     let handle = Driver::receive(node, Saved { state: state.offered(Transit::Arriving), description }, move |paths| {
         files::create_directory(paths)?;
         let parts = output.into_iter().zip(log).filter(|(_, content)| !content.is_empty());
@@ -100,7 +100,7 @@ pub async fn receive(node: &Arc<JobContext>, offer: Offer) -> Result<(), ApiErro
 /// # Errors
 /// If there is no such job, or a file can't be read.
 #[boxed]
-pub async fn read_log(jobs: &Registry, id: &str) -> Result<Vec<ByteBuf>, ApiError> {
+pub async fn read_log(jobs: &Registry, id: JobId) -> Result<Vec<ByteBuf>, ApiError> {
     let read = |path| match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(ByteBuf::new()),
         content => content.map(ByteBuf::from).map_err(ApiError::internal),

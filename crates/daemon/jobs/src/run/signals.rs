@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::added_containers::{ContainerAction, ContainerStatus, split_selector};
-use api::{ApiError, ErrorKind};
+use api::added_containers::{ContainerAction, ContainerStatus};
+use api::{ApiError, ErrorKind, PartId};
 use daemon_node::node::containers::Part;
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::node::{Node, locate};
@@ -26,7 +26,7 @@ const RETRY: Duration = Duration::from_millis(50);
 /// # Errors
 /// [`ErrorKind::NotFound`], [`ErrorKind::Invalid`] when the job has exited, [`ErrorKind::Unavailable`].
 #[boxed]
-pub async fn kill(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiError> {
+pub async fn kill(node: &Arc<Node>, id: &PartId, signal: i32) -> Result<(), ApiError> {
     let deadline = tokio::time::Instant::now() + RETRY_TIMEOUT;
     loop {
         let error = match kill_once(node, id, signal).await {
@@ -40,21 +40,21 @@ pub async fn kill(node: &Arc<Node>, id: &str, signal: i32) -> Result<(), ApiErro
     }
 }
 
-async fn kill_once(node: &Arc<Node>, selector: &str, signal: i32) -> Result<(), ApiError> {
-    let (id, container) = split_selector(selector);
+async fn kill_once(node: &Arc<Node>, part: &PartId, signal: i32) -> Result<(), ApiError> {
+    let (id, container) = (part.job, part.container.as_deref());
     if let Some(job) = node.jobs.get(id).filter(|job| !only_serves_pages(node, job)) {
         match kill_part(node, &Part::new(job, container)?, signal).await {
             Err(error) if error.kind == ErrorKind::NotFound => {}
             other => return other,
         }
     }
-    let place = locate::find(node, id).await?;
+    let place = locate::find(node, id.as_str()).await?;
     if place.node == node.name {
         // The job has just left and the store doesn't show that yet, or it is just arriving.
         return Err(ApiError::new(ErrorKind::Conflict, format!("job {} is moving", place.label())));
     }
     let owner = node.members.find(&place.node).await?;
-    match node.peers.request(owner.peer, request::Kill { id: selector.to_owned(), signal }).await {
+    match node.peers.request(owner.peer, request::Kill { id: part.clone(), signal }).await {
         Err(PeerError::Api(error)) if error.kind == ErrorKind::NotFound => {
             Err(ApiError::new(ErrorKind::Conflict, error.message))
         }
@@ -118,7 +118,7 @@ pub(crate) async fn kill_local(node: &Node, job: &LocalJob, signal: i32) -> Resu
 async fn deliver(node: &Node, job: &LocalJob, signal: i32) -> Result<(), ApiError> {
     match job.status().phase {
         Phase::MovedAway { .. } | Phase::Failed(_) | Phase::Receiving | Phase::Home { .. } => {
-            Err(locate::not_found(job.id()))
+            Err(locate::not_found(job.id().as_str()))
         }
         Phase::Ended(ended) => {
             let message = format!("job {} has exited: {}", job.label(), ended.exit);

@@ -12,8 +12,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::added_containers::split_selector;
-use api::{ApiError, AttachEvent, AttachInput, Connection, ErrorKind, Output, Reply, ShimRequest, Stream};
+use api::{ApiError, AttachEvent, AttachInput, Connection, ErrorKind, Output, PartId, Reply, ShimRequest, Stream};
 use daemon_node::node::containers::Part;
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::node::{Node, locate};
@@ -60,7 +59,7 @@ impl Attachment {
 #[derive(Debug, Clone)]
 pub struct Request {
     /// The job's full ID, or `ID/NAME` for one run of a container.
-    pub id: String,
+    pub id: PartId,
     /// Where in the output to begin.
     pub from_offset: u64,
     /// Whether to continue with new output after the existing output.
@@ -365,8 +364,7 @@ impl Follower {
                     if self.pump.events.is_closed() {
                         return;
                     }
-                    if let Some(node_name) = locate::current_node(&self.node, split_selector(&self.request.id).0).await
-                    {
+                    if let Some(node_name) = locate::current_node(&self.node, self.request.id.job).await {
                         self.node_name = node_name;
                     }
                 }
@@ -474,7 +472,7 @@ impl Follower {
                 let (node, id, signal) = (Arc::clone(&self.node), self.request.id.clone(), *signal);
                 task::spawn(async move {
                     if let Err(error) = signals::kill(&node, &id, signal).await {
-                        tracing::warn!(job = id, signal, %error, "can't forward a signal");
+                        tracing::warn!(job = %id, signal, %error, "can't forward a signal");
                     }
                 });
                 return;
@@ -516,7 +514,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = JobFile {
             spec: JobSpec {
-                id: JobId::from_entropy([7; 12]).to_string(),
+                id: JobId::from_entropy([7; 12]),
                 name: "web".into(),
                 argv: vec!["true".into()],
                 env: Vec::new(),
@@ -536,8 +534,8 @@ mod tests {
             uplinks: Vec::new(),
             control: "/nowhere".into(),
         };
-        let request = Request { id: file.spec.id.clone(), from_offset: 0, follow: true, tail: None, input: false };
-        let description = Description::of(file, None, Default::default()).unwrap();
+        let request = Request { id: file.spec.id.into(), from_offset: 0, follow: true, tail: None, input: false };
+        let description = Description::of(file, None, Default::default());
         let status = Status::of(&lifecycle::Machine::resume(Default::default(), description));
         let (handle, _inputs, status) =
             JobHandle::new("A", Status { has_exited: true, progress: lifecycle::Progress::Ended, ..status });

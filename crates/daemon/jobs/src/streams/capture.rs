@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use api::{ApiError, CaptureEvent, Connection, ErrorKind, Reply, ShimRequest};
+use api::{ApiError, CaptureEvent, Connection, ErrorKind, JobId, Reply, ShimRequest};
 use daemon_node::node::registry::LocalJob;
 use daemon_node::node::{Node, locate};
 use daemon_node::peer::{protocol, request};
@@ -22,7 +22,7 @@ const QUEUE: usize = 4;
 #[derive(Debug, Clone)]
 pub struct Request {
     /// Full ID of the job.
-    pub id: String,
+    pub id: JobId,
     /// Identifies the capture.
     pub number: u64,
     /// Maximum number of bytes captured from each packet.
@@ -82,7 +82,7 @@ async fn from_shim(job: &LocalJob, request: &Request, events: &mpsc::Sender<Capt
 /// Streams the packets of a job on node `node_name` until it exits or migrates.
 async fn at(node: &Arc<Node>, node_name: &str, request: Request) -> Result<mpsc::Receiver<CaptureEvent>, ApiError> {
     if node_name == node.name {
-        let job = node.jobs.get(&request.id).ok_or_else(|| locate::not_found(&request.id))?;
+        let job = node.jobs.get(request.id).ok_or_else(|| locate::not_found(request.id.as_str()))?;
         return Ok(local(job, request));
     }
     let target = node.members.find(node_name).await?;
@@ -141,7 +141,7 @@ pub fn following(node: Arc<Node>, mut node_name: String, request: Request) -> mp
             if let Err(error) = retries.after(lost).await {
                 return drop(sender.send(CaptureEvent::Failed(error)).await);
             }
-            if let Some(current) = locate::current_node(&node, &request.id).await {
+            if let Some(current) = locate::current_node(&node, request.id).await {
                 node_name = current;
             }
         }

@@ -9,9 +9,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::added_containers::split_selector;
 use api::exec::{ExecInput, ExecReply, ExecRequest, ShimExec};
-use api::{ApiError, Connection, ErrorKind, Reply, ShimRequest, User, frame};
+use api::{ApiError, Connection, ErrorKind, PartId, Reply, ShimRequest, User, frame};
 use cluster_addr::records::IN_FILE;
 use daemon_node::node::containers::{Part, qualify};
 use daemon_node::node::locate::{self, Located};
@@ -61,7 +60,7 @@ pub async fn serve_client(
 pub async fn serve_peer(
     node: &Arc<JobContext>,
     mut stream: PeerStream,
-    id: &str,
+    id: &PartId,
     request: ExecRequest,
 ) -> io::Result<()> {
     let (reply, socket) = match open_here(node, id, &request, true).await {
@@ -114,12 +113,12 @@ async fn follow(node: &Arc<JobContext>, selector: &str, request: &ExecRequest) -
     }
 }
 
-async fn open(node: &Arc<JobContext>, job: &Located, id: &str, request: &ExecRequest) -> Result<Opened, ApiError> {
+async fn open(node: &Arc<JobContext>, job: &Located, id: &PartId, request: &ExecRequest) -> Result<Opened, ApiError> {
     if job.node == node.name {
         return open_here(node, id, request, false).await;
     }
     let mut peer = node.peers.connect(node.members.find(&job.node).await?.peer).await?;
-    let ask = request::Exec { id: id.to_owned(), request: request.clone() };
+    let ask = request::Exec { id: id.clone(), request: request.clone() };
     let reply = peer.request(ask).await.map_err(|error| {
         unanswered(request, format!("the connection to node {}, which has job {}, broke: {error}", job.node, job.name))
     });
@@ -135,13 +134,13 @@ async fn open(node: &Arc<JobContext>, job: &Located, id: &str, request: &ExecReq
 /// Sends the request to a job of this node. [`ErrorKind::Unavailable`] means that the job must be located again.
 async fn open_here(
     node: &Arc<JobContext>,
-    id: &str,
+    id: &PartId,
     request: &ExecRequest,
     is_relayed: bool,
 ) -> Result<Opened, ApiError> {
     let absent = |label: &str| format!("job {label} doesn't run on node {}", node.name);
-    let (id, container) = split_selector(id);
-    let job = node.jobs.get(id).ok_or_else(|| ApiError::new(ErrorKind::Unavailable, absent(id)))?;
+    let (id, container) = (id.job, id.container.as_deref());
+    let job = node.jobs.get(id).ok_or_else(|| ApiError::new(ErrorKind::Unavailable, absent(id.as_str())))?;
     let name = &job.file.spec.name;
     if !matches!(job.status().phase, Phase::Running | Phase::Moving { .. }) {
         return Err(ApiError::new(ErrorKind::Unavailable, absent(name)));

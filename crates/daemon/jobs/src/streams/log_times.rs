@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use api::ApiError;
+use api::{ApiError, PartId};
 use daemon_node::node::registry::Registry;
 use daemon_node::node::{Node, locate};
 use daemon_node::peer::request;
@@ -29,7 +29,7 @@ pub async fn find(node: &Arc<Node>, selector: &str, from: Cursor) -> Result<Time
 /// # Errors
 /// If there is no such job, or its log can't be read.
 #[boxed]
-pub async fn local(jobs: &Registry, id: &str, from: Cursor) -> Result<Times, ApiError> {
+pub async fn local(jobs: &Registry, id: &PartId, from: Cursor) -> Result<Times, ApiError> {
     let part = locate::local_part(jobs, id)?;
     let (path, job) = (part.log(), part.job);
     let times = tokio::task::spawn_blocking(move || Snapshot::take(&path)?.times(from)).await;

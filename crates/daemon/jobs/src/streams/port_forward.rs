@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::port_forward::CHUNK_MAX;
-use api::{ApiError, Connection, ErrorKind, Reply, ShimRequest};
+use api::{ApiError, Connection, ErrorKind, JobId, Reply, ShimRequest};
 use cluster_addr::records::IN_FILE;
 use daemon_node::node::Node;
 use daemon_node::node::locate::{self, Located};
@@ -45,7 +45,7 @@ pub async fn serve_client(
 
 /// Handles [`request::PortForward`].
 #[boxed]
-pub async fn serve_peer(node: &Node, mut stream: PeerStream, id: &str, port: Option<u16>) -> io::Result<()> {
+pub async fn serve_peer(node: &Node, mut stream: PeerStream, id: JobId, port: Option<u16>) -> io::Result<()> {
     match connect_here(node, id, port).await {
         Ok(socket) => {
             protocol::write(&mut stream, &Reply::Ok(())).await?;
@@ -63,12 +63,8 @@ async fn follow(node: &Arc<Node>, selector: &str, port: Option<u16>) -> Result<(
     let mut retries = Retries::new(LOCATE_TIMEOUT);
     // The cache saves a listing for each connection, and its timeout while the store is down.
     let cached = node.job_cache.all().into_iter().find(|record| record.name == selector && !record.is_in_file());
-    let mut cached = cached.map(|record| Located {
-        id: record.id.to_string(),
-        name: record.name,
-        node: record.owner.node,
-        ended: false,
-    });
+    let mut cached =
+        cached.map(|record| Located { id: record.id, name: record.name, node: record.owner.node, ended: false });
     loop {
         let found = match cached.take() {
             Some(found) => found,
@@ -88,10 +84,10 @@ async fn follow(node: &Arc<Node>, selector: &str, port: Option<u16>) -> Result<(
 
 async fn connect(node: &Node, job: &Located, port: Option<u16>) -> Result<Option<OwnedFd>, ApiError> {
     if job.node == node.name {
-        return connect_here(node, &job.id, port).await;
+        return connect_here(node, job.id, port).await;
     }
     let mut peer = node.peers.connect(node.members.find(&job.node).await?.peer).await?;
-    let reply = peer.request(request::PortForward { id: job.id.clone(), port }).await;
+    let reply = peer.request(request::PortForward { id: job.id, port }).await;
     let broken = |error| format!("the connection to node {}, which has job {}, broke: {error}", job.node, job.name);
     Result::from(reply.map_err(|error| ApiError::new(ErrorKind::Unavailable, broken(error)))?)?;
     if port.is_none() {
@@ -103,10 +99,10 @@ async fn connect(node: &Node, job: &Located, port: Option<u16>) -> Result<Option
 }
 
 /// Connects to a job of this node. [`ErrorKind::Unavailable`] means that the job must be located again.
-async fn connect_here(node: &Node, id: &str, port: Option<u16>) -> Result<Option<OwnedFd>, ApiError> {
+async fn connect_here(node: &Node, id: JobId, port: Option<u16>) -> Result<Option<OwnedFd>, ApiError> {
     let absent =
-        |label| ApiError::new(ErrorKind::Unavailable, format!("job {label} doesn't run on node {}", node.name));
-    let job = node.jobs.get(id).ok_or_else(|| absent(id))?;
+        |label: &str| ApiError::new(ErrorKind::Unavailable, format!("job {label} doesn't run on node {}", node.name));
+    let job = node.jobs.get(id).ok_or_else(|| absent(id.as_str()))?;
     let name = &job.file.spec.name;
     if !matches!(job.status().phase, Phase::Running | Phase::Moving { .. }) {
         return Err(absent(name));

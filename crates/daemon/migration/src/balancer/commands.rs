@@ -99,7 +99,7 @@ pub async fn serve_peer(
             stream.reply::<request::ClaimRoom>(Ok(rejection)).await
         }
         BalancerRequest::ReleaseRoom { id, has_arrived } => {
-            node.balancer.lock().balancer.release(now, &id, has_arrived);
+            node.balancer.lock().balancer.release(now, id.as_str(), has_arrived);
             stream.reply::<request::ReleaseRoom>(Ok(())).await
         }
         BalancerRequest::BalancerStatus => stream.reply::<request::BalancerStatus>(Ok(status(node))).await,
@@ -179,12 +179,10 @@ fn preview(node: &BalancerContext, setting: &BalanceSetting, asked_at: Option<Du
 }
 
 fn describe(node: &BalancerContext, plan: &Plan, decisions: Vec<BalanceDecision>) -> NodeBalance {
-    let mut balance = NodeBalance::default();
-    (balance.name, balance.decisions) = (node.name.clone(), decisions);
+    let mut balance = NodeBalance { name: node.name.clone(), decisions, ..NodeBalance::default() };
     for (id, stay) in plan.stays.iter().take(STAYING_MAX) {
-        let Some(job) = node.jobs.get(id) else { continue };
-        let mut staying = StayingJob::default();
-        (staying.job, staying.id, staying.reason) = (job.file.spec.name.clone(), id.clone(), stay.to_string());
+        let Ok(job) = super::local_job(node, id) else { continue };
+        let staying = StayingJob { job: job.file.spec.name.clone(), id: id.clone(), reason: stay.to_string() };
         balance.staying.push(staying);
     }
     balance.staying.sort_by(|one, other| one.job.cmp(&other.job));
@@ -257,5 +255,5 @@ async fn dry_run(node: &Arc<BalancerContext>, setting: &BalanceSetting) -> NodeB
 fn has_unmeasured_jobs(node: &BalancerContext) -> bool {
     let shared = node.balancer.lock();
     let is_new = |id: &str| shared.balancer.residence(id).is_none_or(|time| time < FIRST_RESIDENCE + PERIOD / 2);
-    node.jobs.all().iter().any(|job| job.ended().is_none() && is_new(job.id()))
+    node.jobs.all().iter().any(|job| job.ended().is_none() && is_new(job.id().as_str()))
 }

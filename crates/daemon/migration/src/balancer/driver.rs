@@ -68,17 +68,17 @@ fn observe(node: &BalancerContext, shared: &mut Shared, sample: &Sample) {
     let jobs = node.jobs.all();
     let (mut observed, mut is_receiving) = (Vec::new(), false);
     for job in &jobs {
-        match (job.status().phase, sample.jobs.get(job.id())) {
+        match (job.status().phase, sample.jobs.get(&job.id())) {
             (Phase::Running | Phase::Moving { .. }, Some(measured)) => {
                 let storage = job.storage();
                 let has_files = storage.ship || storage.volumes().next().is_some();
                 let is_leaving = job.destination().is_some();
-                observed.push(Observed { id: job.id(), load: measured.load, is_leaving, has_files });
+                observed.push(Observed { id: job.file.spec.id.as_str(), load: measured.load, is_leaving, has_files });
             }
             (phase, _) => is_receiving |= phase == Phase::Receiving,
         }
     }
-    let trail_of = |id: &str| node.jobs.get(id).map(|job| trail::read(&job, &node.name)).unwrap_or_default();
+    let trail_of = |id: &str| super::local_job(node, id).map(|job| trail::read(&job, &node.name)).unwrap_or_default();
     shared.balancer.observe(node.balancer.now(), &sample.node, &observed, is_receiving, trail_of);
     let reason = shared.balancer.reclaimed();
     match (node.load.gossip.is_reclaimed(), reason) {
@@ -104,10 +104,11 @@ pub(crate) fn plan(node: &BalancerContext, shared: &Shared, rules: &Rules) -> Pl
 pub(crate) fn rules(node: &BalancerContext, setting: &BalanceSetting) -> Rules {
     let limits = |is_urgent| {
         let resolved = node.migrations.limits(&options(node, setting, is_urgent));
-        let mut limits = Limits::default();
-        (limits.max_downtime, limits.bandwidth) = (resolved.max_downtime, resolved.bandwidth);
-        limits.forces_convergence = resolved.throttle || resolved.post_copy;
-        limits
+        Limits {
+            max_downtime: resolved.max_downtime,
+            bandwidth: resolved.bandwidth,
+            forces_convergence: resolved.throttle || resolved.post_copy,
+        }
     };
     let mut rules =
         Rules { policy: (setting.mode != BalanceMode::Off).then_some(setting.policy), ..Default::default() };
@@ -150,15 +151,15 @@ impl Surroundings for Cluster<'_> {
     }
 
     fn standby(&self, job: &str) -> Option<String> {
-        self.node.jobs.get(job)?.standby().as_ref()?.node.clone()
+        super::local_job(self.node, job).ok()?.standby().as_ref()?.node.clone()
     }
 
     fn permits(&self, job: &str, node: &str) -> Result<(), String> {
-        let job = self.node.jobs.get(job).ok_or("it has left")?;
+        let job = super::local_job(self.node, job).map_err(|_| "it has left")?;
         if job.is_busy() {
             return Err("it is being stopped or updated".to_owned());
         }
-        if self.node.migrations.storage.volumes.has_writers(job.id()) {
+        if self.node.migrations.storage.volumes.has_writers(job.id().as_str()) {
             return Err("files are being copied into it".to_owned());
         }
         let eligibility = self.eligibility.get_or_init(|| Eligibility::new(&self.node.placement));

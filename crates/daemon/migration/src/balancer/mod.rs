@@ -14,3 +14,14 @@ pub mod driver;
 pub mod records;
 pub mod state;
 mod transfer;
+
+use std::sync::Arc;
+
+use api::ApiError;
+use daemon_node::node::registry::LocalJob;
+use daemon_node::node::{Node, locate};
+
+/// The job of this node that the balancer knows by `key`. To the balancer, which also runs in a simulator, an ID is any text.
+fn local_job(node: &Node, key: &str) -> Result<Arc<LocalJob>, ApiError> {
+    key.parse().ok().and_then(|id| node.jobs.get(id)).ok_or_else(|| locate::not_found(key))
+}

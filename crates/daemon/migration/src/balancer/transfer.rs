@@ -10,7 +10,7 @@ use api::{
 use balance::balancer::cost::ASSUMED_BYTES_PER_SECOND;
 use balance::balancer::{Move, Outcome};
 use balance::policy::Motive;
-use daemon_node::node::{Node, locate};
+use daemon_node::node::Node;
 use daemon_node::peer::request;
 
 use super::context::BalancerContext;
@@ -22,9 +22,9 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The record of a decision that has not been carried out.
 pub fn describe(node: &Node, planned: &Move) -> BalanceDecision {
-    let mut decision = BalanceDecision::default();
-    (decision.time_ms, decision.id) = (unix_ms(), planned.request.job.clone());
-    decision.job = node.jobs.get(&decision.id).map(|job| job.file.spec.name.clone()).unwrap_or_default();
+    let mut decision =
+        BalanceDecision { time_ms: unix_ms(), id: planned.request.job.clone(), ..BalanceDecision::default() };
+    decision.job = super::local_job(node, &decision.id).map(|job| job.file.spec.name.clone()).unwrap_or_default();
     (decision.from, decision.to) = (node.name.clone(), planned.target.clone());
     (decision.motive, decision.reason) = (Some(planned.request.motive), planned.reason.clone());
     (decision.predicted_duration, decision.predicted_downtime) = (planned.estimate.duration, planned.estimate.downtime);
@@ -75,7 +75,7 @@ async fn check(
     planned: &Move,
     options: &MigrationOptions,
 ) -> Result<(NodeAddress, Checked), ApiError> {
-    let job = locate::local(&node.jobs, &planned.request.job)?;
+    let job = super::local_job(node, &planned.request.job)?;
     let target = preflight::find_target(&node.migrations, &planned.target).await?;
     let checked = preflight::check(&node.migrations, &job, &target, options).await?;
     Ok((target, checked))
@@ -124,7 +124,7 @@ async fn claim_and_migrate(
 }
 
 async fn migrate(node: &Arc<BalancerContext>, planned: &Move, options: MigrationOptions) -> Result<Outcome, ApiError> {
-    let job = locate::local(&node.jobs, &planned.request.job)?;
+    let job = super::local_job(node, &planned.request.job)?;
     let target = preflight::find_target(&node.migrations, &planned.target).await?;
     let mut events = source::depart(&node.migrations, &job, Destination::Node(target, options)).await?;
     while let Some(event) = events.recv().await {

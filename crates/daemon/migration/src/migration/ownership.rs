@@ -33,8 +33,6 @@ use daemon_node::peer::protocol::Begun;
 use daemon_node::store::handle::Store;
 use daemon_node::task::boxed;
 
-use super::source::parse;
-
 /// How long to spend checking whether an unacknowledged transfer was committed, before the shim has to retry.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a fence waits for the target to withdraw. It is short, because the job is paused, and the store alone
@@ -45,7 +43,7 @@ const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
 #[boxed]
 pub async fn transfer(
     node: &Arc<Node>,
-    job: &str,
+    job: JobId,
     from: Owner,
     to: &str,
     home: Option<&str>,
@@ -55,38 +53,37 @@ pub async fn transfer(
 
 /// Takes back a job that this node owned at `epoch`, after the migration's target has promised never to run it.
 #[boxed]
-pub async fn reclaim(node: &Arc<Node>, job: &str, epoch: u64, home: Option<&str>) -> Result<TransferReply, ApiError> {
+pub async fn reclaim(node: &Arc<Node>, job: JobId, epoch: u64, home: Option<&str>) -> Result<TransferReply, ApiError> {
     let here = Owner { node: node.name.clone(), epoch };
     change(node, job, here, &node.name, home, Some(Begun::Never)).await
 }
 
 async fn change(
     node: &Arc<Node>,
-    job: &str,
+    id: JobId,
     from: Owner,
     to: &str,
     home: Option<&str>,
     begun: Option<Begun>,
 ) -> Result<TransferReply, ApiError> {
-    let id = parse(job)?;
     let cluster = match node.store.cluster() {
         Ok(cluster) => cluster,
         Err(error) => return Ok(TransferReply::NotMade { reason: error.to_string() }),
     };
     let change = Change { node, cluster, id, from, to, home };
-    let reply = match node.jobs.get(job) {
+    let reply = match node.jobs.get(id) {
         _ if change.from.node == IN_FILE && to == IN_FILE => change.keep_in_file().await,
         Some(local) if change.from.node == to => change.fence(&local, begun).await,
         _ => change.commit().await,
     };
-    tracing::info!(job, from = ?change.from, to, ?reply, "transfer");
+    tracing::info!(job = %id, from = ?change.from, to, ?reply, "transfer");
     Ok(reply)
 }
 
 /// A job's owner, for a home node that has lost its relay connection.
 #[boxed]
-pub async fn owner(store: &Store, job: &str) -> Result<Option<JobOwner>, ApiError> {
-    let record = store.cluster()?.job(&parse(job)?).await.map_err(|error| store.report_error(error))?;
+pub async fn owner(store: &Store, job: JobId) -> Result<Option<JobOwner>, ApiError> {
+    let record = store.cluster()?.job(&job).await.map_err(|error| store.report_error(error))?;
     Ok(record.map(|record| JobOwner { node: record.owner.node, epoch: record.owner.epoch }))
 }
 
@@ -105,15 +102,15 @@ impl Change<'_> {
     }
 
     async fn swap(&self, from: &Owner) -> Result<Transfer, ClusterError> {
-        let known = self.node.job_cache.get(self.id.as_str()).filter(|_| *from == self.from);
+        let known = self.node.job_cache.get(self.id).filter(|_| *from == self.from);
         // A checkpointed job leaves its volumes where they are.
-        let local = self.node.jobs.get(self.id.as_str()).filter(|_| self.to == self.node.name);
+        let local = self.node.jobs.get(self.id).filter(|_| self.to == self.node.name);
         let volumes: Vec<_> = local.map(|job| job.storage().volumes().cloned().collect()).unwrap_or_default();
         self.cluster.transfer_with_volumes(&self.id, from, self.to, self.home, known.as_ref(), &volumes).await
     }
 
     async fn commit(&self) -> TransferReply {
-        if rollback::has_begun(&self.node.jobs, self.id.as_str(), self.next_epoch()) == Begun::Never {
+        if rollback::has_begun(&self.node.jobs, self.id, self.next_epoch()) == Begun::Never {
             return lost(Some(self.from.clone()));
         }
         self.conclude(self.swap(&self.from).await).await
@@ -127,13 +124,7 @@ impl Change<'_> {
         // Ask the target first: a store restored from an older backup may not know that the job runs there.
         let target = local.destination().filter(|target| *target != self.node.name);
         if let (Some(target), None) = (&target, begun) {
-            let asked = rollback::withdraw_at(
-                &self.node.members,
-                &self.node.peers,
-                target,
-                self.id.as_str(),
-                self.next_epoch(),
-            );
+            let asked = rollback::withdraw_at(&self.node.members, &self.node.peers, target, self.id, self.next_epoch());
             begun = tokio::time::timeout(WITHDRAW_TIMEOUT, asked).await.ok().and_then(Result::ok);
             if begun == Some(Begun::Yes) {
                 return lost(Some(Owner { node: target.clone(), epoch: self.next_epoch() }));
@@ -194,7 +185,7 @@ impl Change<'_> {
     async fn take_back(&self, target: &Owner, begun: Option<Begun>) -> TransferReply {
         let begun = match begun {
             Some(Begun::Never) => Begun::Never,
-            _ => rollback::query_target(&self.node.members, &self.node.peers, self.id.as_str(), target).await,
+            _ => rollback::query_target(&self.node.members, &self.node.peers, self.id, target).await,
         };
         match begun {
             Begun::Yes | Begun::Unknown => lost(Some(target.clone())),

@@ -20,8 +20,8 @@ use daemon_node::obstacles::{Participants, Reason};
 use daemon_node::peer::PeerStream;
 use daemon_node::peer::protocol::placement::Applicant;
 use daemon_node::peer::protocol::{self, Admission, Begun, MoveOffer, OfferResponse};
+use daemon_node::task;
 use daemon_node::task::boxed;
-use daemon_node::{ids, task};
 use daemon_storage::attach;
 use lifecycle::{Durability, Event, State, Transit};
 
@@ -95,7 +95,7 @@ async fn store_latency(node: &Node) -> Option<Duration> {
 pub async fn take(node: &Arc<MigrationContext>, mut stream: PeerStream, offer: MoveOffer) -> std::io::Result<()> {
     let _arrival = node.jobs.begin_arrival();
     let epoch = offer.record.owner.epoch;
-    let line = relay::connect(node, offer.relay_to.as_ref(), &offer.spec.id, epoch).await;
+    let line = relay::connect(node, offer.relay_to.as_ref(), offer.spec.id, epoch).await;
     let prepared = match line {
         Ok(line) => prepare(node, &offer).await.map(|job| (job, line)),
         Err(error) => Err(Reason::Failed(error)),
@@ -104,7 +104,7 @@ pub async fn take(node: &Arc<MigrationContext>, mut stream: PeerStream, offer: M
         Ok(prepared) => prepared,
         Err(reason) => {
             let obstacle = obstacle(node, &offer, reason);
-            tracing::warn!(job = offer.spec.id, source = offer.source.name, %obstacle, "refused to receive a job");
+            tracing::warn!(job = %offer.spec.id, source = offer.source.name, %obstacle, "refused to receive a job");
             let response = OfferResponse::Refused { reasons: vec![obstacle.to_string()], obstacles: vec![obstacle] };
             return protocol::write(&mut stream, &Reply::Ok(response)).await;
         }
@@ -145,11 +145,9 @@ async fn prepare(
     node: &Arc<MigrationContext>,
     offer: &MoveOffer,
 ) -> Result<(Arc<LocalJob>, Option<AdmittedJob>), Reason> {
-    if !ids::is_job(&offer.spec.id) || offer.record.id.as_str() != offer.spec.id {
-        return Err(Reason::Failed(ApiError::new(
-            ErrorKind::Invalid,
-            format!("{:?} is not a valid job ID", offer.spec.id),
-        )));
+    if offer.record.id != offer.spec.id {
+        let message = format!("the offer of job {} has the record of job {}", offer.spec.id, offer.record.id);
+        return Err(Reason::Failed(ApiError::new(ErrorKind::Invalid, message)));
     }
     let mut storage = offer.storage.clone();
     attach::volumes_mut(&mut storage).for_each(|volume| *volume = volume.moved_to(&node.name));
@@ -157,8 +155,8 @@ async fn prepare(
     definition.iter_mut().for_each(|definition| definition.set_storage(&storage));
     let state = arriving_state(node, offer);
     let deadline = tokio::time::Instant::now() + CLEANUP_TIMEOUT;
-    while let Some(handle) = node.jobs.handle(&offer.spec.id) {
-        let former = node.jobs.get(&offer.spec.id);
+    while let Some(handle) = node.jobs.handle(offer.spec.id) {
+        let former = node.jobs.get(offer.spec.id);
         if former.as_ref().is_some_and(|former| former.ended().is_some()) {
             // A checkpoint replaces the job that has exited since.
             handle.notify(if offer.record.is_in_file() { Event::Left } else { Event::StoreChanged });
@@ -186,7 +184,7 @@ async fn prepare(
     let started = async {
         let mounts = shim::prepare_mounts(&node.lifecycle, storage).await?;
         let file = JobFile { receive: true, ..shim::job_file(&node.lifecycle, offer.spec.clone(), &offer.record)? };
-        let description = Description::of(file, definition, mounts.file.clone())?;
+        let description = Description::of(file, definition, mounts.file.clone());
         // The job still runs on its source, so waiting for the disk adds nothing to the downtime.
         let handle = Driver::receive(&node.lifecycle, Saved { state, description }, |_| Ok(())).await?;
         shim::start(&node.lifecycle, &handle, mounts, None).await.inspect_err(|_| handle.notify(Event::Left))

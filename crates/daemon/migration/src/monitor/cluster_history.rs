@@ -110,10 +110,11 @@ mod tests {
 
     #[test]
     fn the_record_that_says_most_is_listed_in_either_order() {
-        let record = |(outcome, duration_us)| {
-            let mut record = MigrationRecord::default();
-            (record.source, record.outcome, record.duration_us) = ("A".into(), outcome, duration_us);
-            record
+        let record = |(outcome, duration_us)| MigrationRecord {
+            source: "A".into(),
+            outcome,
+            duration_us,
+            ..MigrationRecord::default()
         };
         for (at_source, at_target, listed) in [
             ((InProgress, None), (Aborted, None), (InProgress, None)),

@@ -124,10 +124,14 @@ mod tests {
     use super::*;
 
     fn record(number: u64, outcome: RecordedOutcome) -> MigrationRecord {
-        let mut record = MigrationRecord::default();
-        (record.id, record.started_ms, record.outcome) = (number.to_string(), number, outcome);
-        (record.job, record.job_id) = ("web".into(), "db0123456789".into());
-        record
+        MigrationRecord {
+            id: number.to_string(),
+            started_ms: number,
+            outcome,
+            job: "web".into(),
+            job_id: "db0123456789".into(),
+            ..MigrationRecord::default()
+        }
     }
 
     #[tokio::test]
@@ -150,8 +154,7 @@ mod tests {
         let history = History::open(&directory.path().join("missing"));
         (0..=2000).for_each(|number| drop(history.keep(record(number, RecordedOutcome::Moved))));
         let first = |job: Option<&str>, since_ms, last| {
-            let mut query = HistoryQuery::default();
-            (query.job, query.since_ms, query.last) = (job.map(Into::into), since_ms, last);
+            let query = HistoryQuery { job: job.map(Into::into), since_ms, last };
             history.select(&query).first().map(|record| record.started_ms)
         };
         assert_eq!(first(None, None, None), Some(1));

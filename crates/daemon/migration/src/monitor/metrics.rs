@@ -40,7 +40,7 @@ pub async fn render(node: &Arc<MonitorContext>) -> prometheus::Result<String> {
     for job in &jobs {
         add_service(&mut metrics, job);
         add_failover(&mut metrics, node, job);
-        if let Some(sample) = sample.as_ref().and_then(|sample| sample.jobs.get(&job.id)) {
+        if let Some(sample) = sample.as_ref().and_then(|sample| sample.jobs.get(&job.id.job)) {
             add_job_load(&mut metrics, &job.name, sample);
         }
     }
@@ -147,7 +147,7 @@ fn add_service(metrics: &mut Metrics, job: &JobView) {
 }
 
 fn add_failover(metrics: &mut Metrics, node: &Node, job: &JobView) {
-    let Some(run) = node.jobs.get(&job.id).filter(|_| !job.failover.is_manual()) else { return };
+    let Some(run) = node.jobs.get(job.id.job).filter(|_| !job.failover.is_manual()) else { return };
     let is_ready = job.witness.is_some() && !run.is_failover_blocked.load(Ordering::Relaxed);
     let help = "Whether the job would fail over if its node went down.";
     metrics.add("job_failover_ready", help, &[("name", &job.name)], flag(is_ready));

@@ -33,12 +33,19 @@ pub(crate) struct Recording {
 impl Recording {
     /// Records the start of a job's migration to node `to`.
     pub(crate) fn start(node: &MonitorContext, job: &LocalJob, to: &str, options: &MigrationOptions) -> Recording {
-        let mut record = MigrationRecord::default();
-        (record.id, record.started_ms) = (format!("{:016x}", ids::number()), unix_ms());
-        (record.job, record.job_id, record.epoch) = (job.file.spec.name.clone(), job.id().into(), job.status().epoch);
-        (record.source, record.target) = (node.name.clone(), to.to_owned());
-        (record.initiator, record.user) = (options.initiator.clone(), options.user.clone());
-        record.outcome = RecordedOutcome::InProgress;
+        let record = MigrationRecord {
+            id: format!("{:016x}", ids::number()),
+            started_ms: unix_ms(),
+            job: job.file.spec.name.clone(),
+            job_id: job.id().into(),
+            epoch: job.status().epoch,
+            source: node.name.clone(),
+            target: to.to_owned(),
+            initiator: options.initiator.clone(),
+            user: options.user.clone(),
+            outcome: RecordedOutcome::InProgress,
+            ..MigrationRecord::default()
+        };
         tracing::info!(job = job.label(), to, by = record.initiator.kind(), "migration started");
         drop(node.history.keep(record.clone()));
         node.events.emit(Event::of_migration("start", &record));
@@ -69,7 +76,8 @@ impl Recording {
 
 /// Follows a migration to this node, in case its source never reports the end.
 pub(crate) fn receive(node: &Arc<MonitorContext>, job: &Arc<LocalJob>, record: MigrationRecord) {
-    if record.target == node.name && record.job_id == job.id() && record.outcome == RecordedOutcome::InProgress {
+    if record.target == node.name && record.job_id == job.id().as_str() && record.outcome == RecordedOutcome::InProgress
+    {
         drop(node.history.keep(record.clone()));
         task::spawn(settle(Arc::clone(node), Some(Arc::clone(job)), record));
     }
@@ -79,7 +87,8 @@ pub(crate) fn receive(node: &Arc<MonitorContext>, job: &Arc<LocalJob>, record: M
 /// before any request is served.
 pub fn resume(node: &Arc<MonitorContext>) {
     for record in node.history.in_progress() {
-        task::spawn(settle(Arc::clone(node), node.jobs.get(&record.job_id), record));
+        let job = record.job_id.parse().ok().and_then(|id| node.jobs.get(id));
+        task::spawn(settle(Arc::clone(node), job, record));
     }
 }
 
@@ -160,12 +169,10 @@ async fn settle(node: Arc<MonitorContext>, job: Option<Arc<LocalJob>>, mut recor
             Some((Phase::Running, _)) if is_source => break RecordedOutcome::Aborted,
             Some((Phase::Failed(_), _)) => break RecordedOutcome::Aborted,
             // A home node's shim stays as it is if the job doesn't arrive.
-            Some((Phase::Home { .. }, _)) if !is_source => {
-                match locate::record_with_retry(&node.store, &record.job_id).await {
-                    Some(job) if job.owner.epoch <= record.epoch || job.owner.node == node.name => {}
-                    _ => break RecordedOutcome::Unknown,
-                }
-            }
+            Some((Phase::Home { .. }, _)) if !is_source => match job_record(&node, &record).await {
+                Some(job) if job.owner.epoch <= record.epoch || job.owner.node == node.name => {}
+                _ => break RecordedOutcome::Unknown,
+            },
             Some((phase, _)) if is_undecided(&phase) => {}
             _ => break infer_from_store(&node, &record).await,
         }
@@ -176,9 +183,13 @@ async fn settle(node: Arc<MonitorContext>, job: Option<Arc<LocalJob>>, mut recor
     if is_source { conclude(&node, &record).await } else { node.history.keep(record).await }
 }
 
+async fn job_record(node: &Node, migration: &MigrationRecord) -> Option<cluster_addr::JobRecord> {
+    locate::record_with_retry(&node.store, migration.job_id.parse().ok()?).await
+}
+
 /// The outcome of a migration whose job no longer runs on this node.
 async fn infer_from_store(node: &Node, record: &MigrationRecord) -> RecordedOutcome {
-    match locate::record_with_retry(&node.store, &record.job_id).await.map(|job| job.owner) {
+    match job_record(node, record).await.map(|job| job.owner) {
         Some(owner) if owner.node == record.target && owner.epoch == record.epoch.saturating_add(1) => {
             RecordedOutcome::Moved
         }

@@ -34,7 +34,7 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use api::{ApiError, EnvironmentFile, Finding, Limits, NodeAddress};
+use api::{ApiError, EnvironmentFile, Finding, JobId, Limits, NodeAddress};
 use host::cgroups::{self, ServiceCgroup};
 use host::paths::JobPaths;
 use ipnet::IpNet;
@@ -65,8 +65,7 @@ pub type ShimExit = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// A running shim, as found in /proc.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningShim {
-    /// The job's ID.
-    pub job: String,
+    pub job: JobId,
     /// The job's directory, which may be gone.
     pub directory: PathBuf,
     /// The shim's PID.
@@ -189,7 +188,7 @@ pub trait Machine: Send + Sync + 'static {
     fn shims(&self) -> Vec<RunningShim>;
 
     /// Removes the cgroup of a job whose shim has exited, once the cgroup is empty.
-    fn remove_cgroup(&self, job: &str) -> ShimExit;
+    fn remove_cgroup(&self, job: JobId) -> ShimExit;
 }
 
 /// The real host.
@@ -347,15 +346,14 @@ impl Machine for Linux {
         shims()
     }
 
-    fn remove_cgroup(&self, job: &str) -> ShimExit {
-        let job = job.to_owned();
+    fn remove_cgroup(&self, job: JobId) -> ShimExit {
         Box::pin(async move {
             let Some(service) = ServiceCgroup::find() else { return };
             let began = Instant::now();
-            while let Err(error) = service.remove_job(&job) {
+            while let Err(error) = service.remove_job(job.as_str()) {
                 if began.elapsed() > CGROUP_TIMEOUT {
                     // The job may have come back meanwhile. Otherwise the daemon's next start removes the group.
-                    tracing::debug!(job, %error, "can't remove the job's cgroup");
+                    tracing::debug!(%job, %error, "can't remove the job's cgroup");
                     return;
                 }
                 tokio::time::sleep(CGROUP_RETRY_DELAY).await;
@@ -391,11 +389,11 @@ pub fn wait_for_exit(process: BorrowedFd<'_>, deadline: Instant) -> bool {
 
 /// The job ID and directory of a shim with this /proc/PID/cmdline; `None` for other programs. See
 /// [`Machine::start_shim`].
-pub fn shim_of(line: &[u8]) -> Option<(String, PathBuf)> {
+pub fn shim_of(line: &[u8]) -> Option<(JobId, PathBuf)> {
     let words: Vec<_> = line.split(|byte| *byte == 0).collect();
     let [b"migd", b"shim", b"--dir", directory, ..] = words[..] else { return None };
     let directory = PathBuf::from(OsStr::from_bytes(directory));
-    Some((directory.file_name()?.to_str()?.to_owned(), directory))
+    Some((directory.file_name()?.to_str()?.parse().ok()?, directory))
 }
 
 /// Addresses of other nodes' jobs to which this machine has a route.
@@ -486,8 +484,11 @@ mod tests {
 
     #[test]
     fn shims_are_known_by_their_command_lines() {
-        let found = shim_of(b"migd\0shim\0--dir\0/var/lib/migd/jobs/ab12\0");
-        assert_eq!(found, Some(("ab12".into(), "/var/lib/migd/jobs/ab12".into())));
+        let found = shim_of(b"migd\0shim\0--dir\0/var/lib/migd/jobs/0123456789abcdef01234567\0");
+        assert_eq!(
+            found,
+            Some(("0123456789abcdef01234567".parse().unwrap(), "/var/lib/migd/jobs/0123456789abcdef01234567".into()))
+        );
         for other in [&b""[..], b"migd\0shim\0", b"migd\0daemon\0--dir\0/x\0", b"vi\0shim\0--dir\0/x\0"] {
             assert_eq!(shim_of(other), None);
         }

@@ -1,4 +1,4 @@
-//! The containers of a job of this node, and the selectors that name them: `JOB/NAME`, and between nodes `ID/NAME`.
+//! The containers of a job of this node, and the selectors `JOB/NAME` that name them.
 
 use std::path::PathBuf;
 use std::sync::Arc;

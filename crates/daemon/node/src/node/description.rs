@@ -49,18 +49,15 @@ pub struct StartOptions {
 
 impl Description {
     /// The description of a job that has run.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Invalid`] if its ID is malformed.
-    pub fn of(file: JobFile, definition: Option<JobDefinition>, storage: StorageFile) -> Result<Description, ApiError> {
-        Ok(Description {
-            id: file.spec.id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))?,
+    pub fn of(file: JobFile, definition: Option<JobDefinition>, storage: StorageFile) -> Description {
+        Description {
+            id: file.spec.id,
             name: file.spec.name.clone(),
             definition: definition.map(Arc::new),
             file: Some(Arc::new(file)),
             storage: Arc::new(storage),
             last_exit: None,
-        })
+        }
     }
 
     /// The job's name and short ID, for messages.
@@ -155,7 +152,7 @@ impl Description {
     pub fn claim(&self, epoch: u64) -> Option<JobRecord> {
         let file = self.file.as_ref()?;
         Some(JobRecord {
-            id: self.id.clone(),
+            id: self.id,
             name: self.name.clone(),
             address: file.address,
             address6: file.address6,

@@ -7,7 +7,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use api::{ApiError, Exit, ExitFile, JobDefinition, JobFile, JobStorage, StorageFile};
+use api::{Exit, ExitFile, JobDefinition, JobFile, JobStorage, StorageFile};
 use host::durable;
 use host::paths::JobPaths;
 use lifecycle::{Intent, State};
@@ -34,17 +34,14 @@ pub struct Saved {
 
 impl Saved {
     /// Reads the files beside `job.json`. `restore` is the store's latest restore that this node knows of.
-    ///
-    /// # Errors
-    /// If the job's ID is malformed.
-    pub fn read(paths: &JobPaths, file: JobFile, restore: u64) -> Result<Saved, ApiError> {
+    pub fn read(paths: &JobPaths, file: JobFile, restore: u64) -> Saved {
         let job = &file.spec.id;
         let mut definition = JobDefinition::read(paths).unwrap_or_else(|error| {
-            tracing::error!(job, %error, "can't read the job's definition, so it can't be restarted");
+            tracing::error!(%job, %error, "can't read the job's definition, so it can't be restarted");
             None
         });
         let storage = StorageFile::read(paths).unwrap_or_else(|error| {
-            tracing::error!(job, %error, "can't read the job's mounts, so it can't migrate until it is restarted");
+            tracing::error!(%job, %error, "can't read the job's mounts, so it can't migrate until it is restarted");
             StorageFile::default()
         });
         let read = match fs::read(state_path(paths)) {
@@ -57,12 +54,12 @@ impl Saved {
             bytes => bytes.and_then(|bytes| api::frame::decode(&bytes)),
         };
         let StateFile { state, last_exit } = read.unwrap_or_else(|error| {
-            tracing::error!(job, %error, "can't read the job's state; it is restarted only if the store says so");
+            tracing::error!(%job, %error, "can't read the job's state; it is restarted only if the store says so");
             let mut state = State::default();
             (state.version.epoch, state.version.intent, state.restore) = (file.epoch, Intent::Exit, restore);
             StateFile { state, last_exit: None }
         });
-        Ok(Saved { state, description: Description { last_exit, ..Description::of(file, definition, storage)? } })
+        Saved { state, description: Description { last_exit, ..Description::of(file, definition, storage) } }
     }
 
     /// Writes the files that differ from `former`, or all.

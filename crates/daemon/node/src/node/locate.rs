@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::added_containers::split_selector;
-use api::{ApiError, ErrorKind, Exit, HomeView, JobListing, JobState, JobView};
+use api::{ApiError, ErrorKind, Exit, HomeView, JobListing, JobState, JobView, PartId};
 use cluster_addr::records::{IN_FILE, LostJob};
 use cluster_addr::{JobId, JobRecord, NodeRecord};
 use lifecycle::{Custody, Intent, Operation, Request};
 use tokio::task::JoinSet;
 
 use super::Node;
-use super::containers::{Part, qualify};
+use super::containers::Part;
 use super::handle::Reservation;
 use super::registry::{LocalJob, Phase, Registry};
 use crate::peer::request;
@@ -34,9 +34,7 @@ const PREFIX_MIN: usize = 2;
 /// A job and the node that it is on.
 #[derive(Debug, Clone)]
 pub struct Located {
-    /// Full job ID.
-    pub id: String,
-    /// The job's name.
+    pub id: JobId,
     pub name: String,
     /// The node on which the job runs or exited.
     pub node: String,
@@ -49,7 +47,7 @@ impl Located {
     pub fn of_local(job: &LocalJob) -> Self {
         let file = &job.file;
         Self {
-            id: file.spec.id.clone(),
+            id: file.spec.id,
             name: file.spec.name.clone(),
             node: file.node.name.clone(),
             ended: job.ended().is_some() && job.restart_at_ms().is_none(),
@@ -58,7 +56,7 @@ impl Located {
 
     /// The job's name and short ID, for messages.
     pub fn label(&self) -> String {
-        format!("{} ({})", self.name, &self.id[..self.id.len().min(12)])
+        format!("{} ({})", self.name, self.id.short())
     }
 }
 
@@ -76,17 +74,16 @@ pub fn not_found(selector: &str) -> ApiError {
 /// # Errors
 /// If it has none, or the store doesn't respond.
 #[boxed]
-pub async fn record(store: &Store, id: &str) -> Result<JobRecord, ApiError> {
-    let parsed = id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))?;
-    store.cluster()?.job(&parsed).await.map_err(|error| store.report_error(error))?.ok_or_else(|| not_found(id))
+pub async fn record(store: &Store, id: JobId) -> Result<JobRecord, ApiError> {
+    store.cluster()?.job(&id).await.map_err(|error| store.report_error(error))?.ok_or_else(|| not_found(id.as_str()))
 }
 
 /// A job of this node.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`].
-pub fn local(jobs: &Registry, id: &str) -> Result<Arc<LocalJob>, ApiError> {
-    jobs.get(id).ok_or_else(|| not_found(id))
+pub fn local(jobs: &Registry, id: JobId) -> Result<Arc<LocalJob>, ApiError> {
+    jobs.get(id).ok_or_else(|| not_found(id.as_str()))
 }
 
 /// Reserves a job for an update, and returns its present run. The request waits for a start in progress, after which `job`
@@ -104,23 +101,23 @@ pub async fn reserve(
     Ok((reservation, local(jobs, job.id())?))
 }
 
-/// A job of this node or one of its containers, by `ID` or `ID/NAME`.
+/// A job of this node or one of its containers.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`].
-pub fn local_part(jobs: &Registry, selector: &str) -> Result<Part, ApiError> {
-    let (id, name) = split_selector(selector);
-    Part::new(local(jobs, id)?, name)
+pub fn local_part(jobs: &Registry, id: &PartId) -> Result<Part, ApiError> {
+    Part::new(local(jobs, id.job)?, id.container.as_deref())
 }
 
-/// As [`find`], for a selector that may name a container. Also returns it with the job's full ID.
+/// As [`find`], for a selector that may name a container.
 ///
 /// # Errors
 /// As [`find`].
 #[boxed]
-pub async fn find_part(node: &Arc<Node>, selector: &str) -> Result<(Located, String), ApiError> {
-    let found = find(node, split_selector(selector).0).await?;
-    let part = qualify(&found.id, selector);
+pub async fn find_part(node: &Arc<Node>, selector: &str) -> Result<(Located, PartId), ApiError> {
+    let (job, container) = split_selector(selector);
+    let found = find(node, job).await?;
+    let part = PartId { job: found.id, container: container.map(str::to_owned) };
     Ok((found, part))
 }
 
@@ -197,7 +194,7 @@ async fn find_idle(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError
 /// The records of a job that is lost or in a checkpoint file.
 #[boxed]
 pub async fn without_node(store: &Store, job: &Located) -> Option<Records> {
-    let id = job.id.parse().ok().filter(|_| job.ended || job.node == IN_FILE)?;
+    let id = (job.ended || job.node == IN_FILE).then_some(job.id)?;
     let records = Records::read(store, &id).await.ok()?;
     (records.lost().is_some() || records.claim().is_some_and(JobRecord::is_in_file)).then_some(records)
 }
@@ -220,7 +217,7 @@ pub fn entry_of(records: &Records) -> Option<JobView> {
 
 /// Leaves out the runs that a failover has replaced, unless `selector` is their ID: the name has passed to the new run.
 fn selectable(mut entries: Vec<JobView>, selector: &str) -> Vec<JobView> {
-    entries.retain(|entry| !entry.replaced || entry.id.starts_with(selector));
+    entries.retain(|entry| !entry.replaced || entry.id.job.as_str().starts_with(selector));
     entries
 }
 
@@ -231,16 +228,19 @@ fn exited(mut entries: Vec<JobView>) -> Vec<Located> {
 }
 
 fn from_entry(job: &JobView) -> Located {
-    Located { id: job.id.clone(), name: job.name.clone(), node: job.node.clone(), ended: job.state == JobState::Exited }
+    Located { id: job.id.job, name: job.name.clone(), node: job.node.clone(), ended: job.state == JobState::Exited }
 }
 
 fn from_record(record: &JobRecord) -> Located {
-    Located { id: record.id.to_string(), name: record.name.clone(), node: record.owner.node.clone(), ended: false }
+    Located { id: record.id, name: record.name.clone(), node: record.owner.node.clone(), ended: false }
 }
 
 /// The first job with this name, or else with this full ID.
 fn pick_exact(jobs: &[Located], selector: &str) -> Option<Located> {
-    jobs.iter().find(|job| job.name == selector).or_else(|| jobs.iter().find(|job| job.id == selector)).cloned()
+    jobs.iter()
+        .find(|job| job.name == selector)
+        .or_else(|| jobs.iter().find(|job| job.id.as_str() == selector))
+        .cloned()
 }
 
 fn pick(jobs: &[Located], selector: &str) -> Result<Option<Located>, ApiError> {
@@ -250,7 +250,7 @@ fn pick(jobs: &[Located], selector: &str) -> Result<Option<Located>, ApiError> {
     if selector.len() < PREFIX_MIN {
         return Ok(None);
     }
-    let matching: Vec<_> = jobs.iter().filter(|job| job.id.starts_with(selector)).collect();
+    let matching: Vec<_> = jobs.iter().filter(|job| job.id.as_str().starts_with(selector)).collect();
     match matching[..] {
         [] => Ok(None),
         [found] => Ok(Some(found.clone())),
@@ -277,17 +277,17 @@ async fn records(store: &Store, job_cache: &JobCache) -> (Vec<JobRecord>, Option
     (job_cache.all(), Some(failure))
 }
 
-/// The node that currently has the job with this full ID; `None` if that can't be determined.
+/// The node that currently has the job with this ID; `None` if that can't be determined.
 #[boxed]
-pub async fn current_node(node: &Arc<Node>, id: &str) -> Option<String> {
+pub async fn current_node(node: &Arc<Node>, id: JobId) -> Option<String> {
     let record = match node.store.cluster() {
-        Ok(cluster) => cluster.job(&id.parse().ok()?).await,
+        Ok(cluster) => cluster.job(&id).await,
         Err(_) => return None,
     };
     match record {
         Ok(Some(record)) => Some(record.owner.node),
         // The job has exited; its last node has its log.
-        Ok(None) => query_all_nodes(node).await.0.into_iter().find(|view| view.id == id).map(|view| view.node),
+        Ok(None) => query_all_nodes(node).await.0.into_iter().find(|view| view.id.job == id).map(|view| view.node),
         Err(_) => None,
     }
 }
@@ -299,19 +299,19 @@ pub async fn await_name(node: &Node, name: &str, own: &JobId) {
         return;
     };
     if holder.owner.node == node.name {
-        return await_release(&node.jobs, holder.id.as_str()).await;
+        return await_release(&node.jobs, holder.id).await;
     }
     let owner =
         node.members.all().into_iter().find(|member| member.record.name == holder.owner.node && member.is_alive());
     if let Some(peer) = owner.map(|member| member.record.peer) {
         // After an error the name may be taken, which the store then reports.
-        let _ = node.peers.request_without_timeout(peer, request::AwaitRelease { id: holder.id.into() }).await;
+        let _ = node.peers.request_without_timeout(peer, request::AwaitRelease { id: holder.id }).await;
     }
 }
 
 /// Waits for the release of a local job's name, if the job was told to exit, or has and is not restarted.
 #[boxed]
-pub async fn await_release(jobs: &Registry, id: &str) {
+pub async fn await_release(jobs: &Registry, id: JobId) {
     let Some(handle) = jobs.handle(id) else { return };
     let status = handle.status().clone();
     let limit = match status.has_exited {
@@ -397,22 +397,22 @@ pub async fn list(node: &Arc<Node>, all: bool) -> JobListing {
         Some(hint) => format!("the list may be outdated: {failure} ({hint})"),
         None => format!("the list may be outdated: {failure}"),
     }));
-    let owners: HashMap<_, _> = records.iter().map(|record| (record.id.as_str(), &record.owner.node)).collect();
-    views.retain(|view| owners.get(view.id.as_str()).is_none_or(|owner| **owner == view.node));
+    let owners: HashMap<_, _> = records.iter().map(|record| (record.id, &record.owner.node)).collect();
+    views.retain(|view| owners.get(&view.id.job).is_none_or(|owner| **owner == view.node));
     // Of the runs of one job on several nodes, the latest counts.
     views.sort_by_key(|view| std::cmp::Reverse(view.epoch));
     let mut listed = HashSet::new();
-    views.retain(|view| listed.insert(view.id.clone()));
+    views.retain(|view| listed.insert(view.id.job));
     let mut jobs = views;
-    let silent = records.iter().filter(|record| listed.insert(record.id.to_string()));
+    let silent = records.iter().filter(|record| listed.insert(record.id));
     jobs.extend(silent.map(from_record_only));
-    for job in lost.iter().filter(|job| !listed.contains(&job.id)) {
+    for job in lost.iter().filter(|job| !listed.contains(&job.id.job)) {
         if let Some(reason) = &job.start_error {
             warnings.push(format!("job {} was lost with node {}, and can't fail over: {reason}", job.name, job.node));
         }
     }
-    jobs.extend(lost.into_iter().filter(|view| listed.insert(view.id.clone())));
-    jobs.sort_by(|a, b| (a.created_ms, &a.id).cmp(&(b.created_ms, &b.id)));
+    jobs.extend(lost.into_iter().filter(|view| listed.insert(view.id.job)));
+    jobs.sort_by_key(|job| (job.created_ms, job.id.job));
     let latest: HashMap<_, _> = jobs.iter().map(|job| (&job.name, &job.id)).collect();
     let mut listing = JobListing::default();
     let lost = jobs.iter().filter(|job| job.exit == Some(Exit::Lost) && latest.get(&job.name) == Some(&&job.id));
@@ -425,7 +425,7 @@ pub async fn list(node: &Arc<Node>, all: bool) -> JobListing {
 /// A listing entry built from a job's record alone, for when its node doesn't respond.
 pub fn from_record_only(record: &JobRecord) -> JobView {
     JobView {
-        id: record.id.to_string(),
+        id: record.id.into(),
         name: record.name.clone(),
         argv: record.command.clone(),
         created_ms: record.started_ms,
@@ -488,8 +488,7 @@ fn lost_view(lost: &LostJob) -> JobView {
 
 /// The job's record. Retries until the store responds.
 #[boxed]
-pub async fn record_with_retry(store: &Store, id: &str) -> Option<JobRecord> {
-    let id = id.parse().ok()?;
+pub async fn record_with_retry(store: &Store, id: JobId) -> Option<JobRecord> {
     let mut backoff = Backoff::default();
     loop {
         if let Ok(cluster) = store.cluster() {
@@ -507,15 +506,15 @@ mod tests {
     use super::*;
 
     fn job(id: &str, name: &str) -> Located {
-        Located { id: id.into(), name: name.into(), node: "A".into(), ended: false }
+        Located { id: format!("{id:0<24}").parse().unwrap(), name: name.into(), node: "A".into(), ended: false }
     }
 
     #[test]
     fn a_name_comes_before_an_id_and_an_id_before_a_prefix() {
         let jobs = [job("aa11", "web"), job("aa22", "aa11"), job("bb33", "cache")];
-        assert_eq!(pick(&jobs, "aa11").unwrap().unwrap().id, "aa22", "the name wins");
+        assert_eq!(pick(&jobs, "aa11").unwrap().unwrap().id, jobs[1].id, "the name wins");
         assert_eq!(pick(&jobs, "bb").unwrap().unwrap().name, "cache");
-        assert_eq!(pick(&jobs, "aa22").unwrap().unwrap().id, "aa22");
+        assert_eq!(pick(&jobs, jobs[1].id.as_str()).unwrap().unwrap().id, jobs[1].id);
         assert!(pick(&jobs, "b").unwrap().is_none(), "one digit is no prefix");
         assert!(pick(&jobs, "cc").unwrap().is_none());
         assert_eq!(pick(&jobs, "aa").unwrap_err().kind, ErrorKind::Ambiguous);

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use api::{
-    ApiError, ExitFile, JobDefinition, JobFile, JobSpec, JobStorage, ShimStatus, StorageSnapshot, TransferReply,
+    ApiError, ExitFile, JobDefinition, JobFile, JobId, JobSpec, JobStorage, ShimStatus, StorageSnapshot, TransferReply,
 };
 use host::paths::{JobPaths, StatePaths};
 use lifecycle::Operation;
@@ -87,7 +87,7 @@ impl LocalJob {
         let file = handle.description().file.ok_or_else(|| ApiError::internal("the job has no addresses yet"))?;
         Ok(Arc::new(Self {
             status: PhaseCell::new(file.epoch),
-            paths: paths.job(&file.spec.id),
+            paths: paths.job(file.spec.id.as_str()),
             file,
             handle,
             shim_version: OnceLock::new(),
@@ -221,19 +221,18 @@ impl LocalJob {
         })
     }
 
-    /// The job's full ID.
-    pub fn id(&self) -> &str {
-        &self.file.spec.id
+    pub fn id(&self) -> JobId {
+        self.file.spec.id
     }
 
     /// The job's name and short ID, for messages.
     pub fn label(&self) -> String {
-        format!("{} ({})", self.file.spec.name, &self.id()[..self.id().len().min(12)])
+        format!("{} ({})", self.file.spec.name, self.id().short())
     }
 
     /// An event of this job, now.
     pub fn event(&self, action: &str) -> api::Event {
-        api::Event::of_job(action, &self.file.node.name, &self.file.spec.name, self.id())
+        api::Event::of_job(action, &self.file.node.name, &self.file.spec.name, self.id().as_str())
     }
 
     /// The job's phase and epoch now.
@@ -295,9 +294,9 @@ type HandleAndRun = (JobHandle, Option<Arc<LocalJob>>);
 /// The jobs of this node by ID.
 #[derive(Debug)]
 pub struct Registry {
-    jobs: Mutex<HashMap<String, HandleAndRun>>,
+    jobs: Mutex<HashMap<JobId, HandleAndRun>>,
     /// IDs of jobs that run on this node but whose files are missing or unreadable.
-    strays: Mutex<HashSet<String>>,
+    strays: Mutex<HashSet<JobId>>,
     arrivals: AtomicUsize,
     sweep: Notify,
     background: Semaphore,
@@ -320,49 +319,49 @@ impl Default for Registry {
 }
 
 impl Registry {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, HandleAndRun>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<JobId, HandleAndRun>> {
         self.jobs.lock()
     }
 
-    /// The latest run of the job with this full ID.
-    pub fn get(&self, id: &str) -> Option<Arc<LocalJob>> {
-        self.lock().get(id)?.1.clone()
+    /// The latest run of the job with this ID.
+    pub fn get(&self, id: JobId) -> Option<Arc<LocalJob>> {
+        self.lock().get(&id)?.1.clone()
     }
 
-    /// The driver of the job with this full ID.
-    pub fn handle(&self, id: &str) -> Option<JobHandle> {
-        Some(self.lock().get(id)?.0.clone())
+    /// The driver of the job with this ID.
+    pub fn handle(&self, id: JobId) -> Option<JobHandle> {
+        Some(self.lock().get(&id)?.0.clone())
     }
 
     /// All drivers, with their jobs' IDs.
-    pub fn handles(&self) -> Vec<(String, JobHandle)> {
-        self.lock().iter().map(|(id, (handle, _))| (id.clone(), handle.clone())).collect()
+    pub fn handles(&self) -> Vec<(JobId, JobHandle)> {
+        self.lock().iter().map(|(id, (handle, _))| (*id, handle.clone())).collect()
     }
 
     /// Reports an event to a job's driver, if this node has the job.
-    pub fn notify(&self, id: &str, event: Event) {
+    pub fn notify(&self, id: JobId, event: Event) {
         if let Some(handle) = self.handle(id) {
             handle.notify(event);
         }
     }
 
-    fn strays(&self) -> MutexGuard<'_, HashSet<String>> {
+    fn strays(&self) -> MutexGuard<'_, HashSet<JobId>> {
         self.strays.lock()
     }
 
     /// Records a running job whose files are missing or unreadable.
-    pub fn add_stray(&self, id: &str) {
-        self.strays().insert(id.to_owned());
+    pub fn add_stray(&self, id: JobId) {
+        self.strays().insert(id);
     }
 
     /// Records that a job passed to [`Registry::add_stray`] has exited.
-    pub fn remove_stray(&self, id: &str) {
-        self.strays().remove(id);
+    pub fn remove_stray(&self, id: JobId) {
+        self.strays().remove(&id);
     }
 
-    /// Whether the job with this full ID is registered, or runs on this node without its files.
-    pub fn is_here(&self, id: &str) -> bool {
-        self.lock().contains_key(id) || self.strays().contains(id)
+    /// Whether the job with this ID is registered, or runs on this node without its files.
+    pub fn is_here(&self, id: JobId) -> bool {
+        self.lock().contains_key(&id) || self.strays().contains(&id)
     }
 
     /// Whether any job has not exited.
@@ -371,14 +370,14 @@ impl Registry {
     }
 
     /// Adds a job. Returns `false` if its ID is already registered.
-    pub fn insert(&self, id: &str, handle: JobHandle) -> bool {
+    pub fn insert(&self, id: JobId, handle: JobHandle) -> bool {
         let mut jobs = self.lock();
-        !jobs.contains_key(id) && jobs.insert(id.to_owned(), (handle, None)).is_none()
+        !jobs.contains_key(&id) && jobs.insert(id, (handle, None)).is_none()
     }
 
     /// Sets a job's latest run.
-    pub fn set_run(&self, id: &str, run: Option<Arc<LocalJob>>) {
-        if let Some((_, latest)) = self.lock().get_mut(id) {
+    pub fn set_run(&self, id: JobId, run: Option<Arc<LocalJob>>) {
+        if let Some((_, latest)) = self.lock().get_mut(&id) {
             *latest = run;
         }
     }
@@ -411,14 +410,14 @@ impl Registry {
         self.background.acquire().await.expect("it is never closed")
     }
 
-    pub fn remove(&self, id: &str) {
-        self.lock().remove(id);
+    pub fn remove(&self, id: JobId) {
+        self.lock().remove(&id);
     }
 
     /// All jobs, the oldest first.
     pub fn all(&self) -> Vec<Arc<LocalJob>> {
         let mut jobs: Vec<_> = self.lock().values().filter_map(|(_, run)| run.clone()).collect();
-        jobs.sort_by(|a, b| (a.file.spec.created_ms, a.id()).cmp(&(b.file.spec.created_ms, b.id())));
+        jobs.sort_by_key(|job| (job.file.spec.created_ms, job.id()));
         jobs
     }
 }

@@ -77,7 +77,7 @@ impl LocalJob {
         let spec = &self.file.spec;
         let definition = description.definition.as_ref();
         Some(JobView {
-            id: spec.id.clone(),
+            id: spec.id.into(),
             name: spec.name.clone(),
             argv: self.current_file().spec.argv.clone(),
             created_ms: spec.created_ms,

@@ -9,7 +9,7 @@ use api::upgrade::{UpgradeOptions, UpgradeStatus};
 use api::{
     BalanceSetting, Bind, CopyView, Finding, HistoryQuery, ImageRef, JobDefinition, JobInspection, JobStorage, JobView,
     LifecycleReport, LifecycleRequest, MigrationCheck, MigrationOptions, MigrationRecord, NodeAddress, NodeBalance,
-    Obstacle, Recovery, Reply, StorageSnapshot, StoreMigrationReport,
+    Obstacle, PartId, Recovery, Reply, StorageSnapshot, StoreMigrationReport,
 };
 use balance::balancer::RoomRequest;
 use balance::gossip::wire::WireMessage;
@@ -94,7 +94,7 @@ requests!(enum PeerRequest in std::convert::identity {
     Certify(request: CertificateRequest) -> identity::request::Admission,
     /// The IDs among `jobs` whose names and addresses were released. Sent by an expelled node, with its key in
     /// hexadecimal and without a client certificate.
-    Released { key: String, jobs: Vec<String> } -> Vec<String>,
+    Released { key: String, jobs: Vec<JobId> } -> Vec<JobId>,
     /// The content of the CA key file. Only for nodes with a store replica.
     CaKey as "authority" -> String,
     /// Starts the first etcd member of a replicated store. Only for the node that serves the embedded store.
@@ -112,39 +112,39 @@ requests!(enum PeerRequest in std::convert::identity {
     Run as "run_defined" (definition: Box<JobDefinition>, former: Option<JobRecord>) -> JobView,
     /// The running and exited jobs on that node.
     LocalJobs -> Vec<JobView>,
-    Inspect { id: String } -> JobInspection,
+    Inspect { id: JobId } -> JobInspection,
     /// Forwards an [`api::ShimRequest`] without parsing it.
-    Ask { id: String, question: Value } -> Value,
-    Kill { id: String, signal: i32 } -> (),
-    Remove { id: String } -> (),
+    Ask { id: JobId, question: Value } -> Value,
+    Kill { id: PartId, signal: i32 } -> (),
+    Remove { id: JobId } -> (),
     /// Makes the node compare its jobs with the store. It watches only their claims.
     Sweep -> (),
-    Lifecycle { id: String, request: LifecycleRequest } -> LifecycleReport,
+    Lifecycle { id: JobId, request: LifecycleRequest } -> LifecycleReport,
     /// Responds with [`api::upgrade::UpgradeBegun::status`].
-    Upgrade { id: String, options: Box<UpgradeOptions> } -> Result<UpgradeStatus, api::ApiError>,
+    Upgrade { id: JobId, options: Box<UpgradeOptions> } -> Result<UpgradeStatus, api::ApiError>,
     /// Waits until the job's name is free, if the job is about to exit.
-    AwaitRelease { id: String } -> (),
+    AwaitRelease { id: JobId } -> (),
     /// The offset in the job's output where its last lines begin.
-    TailOffset { id: String, lines: u64 } -> u64,
-    LogTimes { id: String, from: Cursor } -> Times,
+    TailOffset { id: PartId, lines: u64 } -> u64,
+    LogTimes { id: PartId, from: Cursor } -> Times,
 
     /// A dry run of [`Migrate`].
-    CheckMigration { id: String, node: String, options: MigrationOptions } -> MigrationCheck,
+    CheckMigration { id: JobId, node: String, options: MigrationOptions } -> MigrationCheck,
     /// As [`CheckMigration`], with a prediction.
-    PredictMigration { id: String, node: String, options: MigrationOptions } -> MigrationCheck,
+    PredictMigration { id: JobId, node: String, options: MigrationOptions } -> MigrationCheck,
     /// Whether that node would accept a job with this encoded `checkpoint::Offer`. Changes nothing.
     Admit(offer: Box<MoveOffer>, needs: ByteBuf) -> Admission,
     /// Aborts the job's migration from that node.
-    CancelMigration { id: String } -> (),
+    CancelMigration { id: JobId } -> (),
     /// Whether a job that migrated to that node has started running there at this epoch.
-    HasBegun as "begun" { id: String, epoch: u64 } -> Begun,
+    HasBegun as "begun" { id: JobId, epoch: u64 } -> Begun,
     /// As [`HasBegun`]. If the job has not started yet, that node promises never to start it.
-    Withdraw { id: String, epoch: u64 } -> Begun,
+    Withdraw { id: JobId, epoch: u64 } -> Begun,
     /// Resolves a stuck migration from that node, and names the node on which the job then runs. `gone` is the target,
     /// if the operator asserts that it is permanently down.
-    ResolveMove { id: String, gone: Option<String> } -> String,
+    ResolveMove { id: JobId, gone: Option<String> } -> String,
     /// The state of a job's files when it was last paused for a checkpoint.
-    CheckpointStorage { id: String } -> Option<StorageSnapshot>,
+    CheckpointStorage { id: JobId } -> Option<StorageSnapshot>,
     /// Fetches the volumes of a checkpointed job, and verifies that its files are unchanged.
     PrepareRestore { id: JobId, snapshot: StorageSnapshot, allow_stale_ms: Option<u64> } -> JobStorage,
 
@@ -157,29 +157,29 @@ requests!(enum PeerRequest in std::convert::identity {
 
     // After the response, each of the following dedicates the connection to something else.
     /// `AttachEvent`s, and `AttachInput` in the other direction. Without `follow`, `tail` is a number of lines.
-    Attach { id: String, from_offset: u64, follow: bool, tail: Option<u64>, input: bool } -> (),
+    Attach { id: PartId, from_offset: u64, follow: bool, tail: Option<u64>, input: bool } -> (),
     /// The `CaptureEvent`s of the capture with this number.
-    Capture { id: String, number: u64, snap_length: u32 } -> (),
+    Capture { id: JobId, number: u64, snap_length: u32 } -> (),
     /// The chunks of [`api::port_forward`]. Without a port, that node only checks that it can forward the job's ports.
-    PortForward { id: String, port: Option<u16> } -> (),
+    PortForward { id: JobId, port: Option<u16> } -> (),
     /// The frames of [`api::exec`].
-    Exec { id: String, request: ExecRequest } -> ExecReply,
+    Exec { id: PartId, request: ExecRequest } -> ExecReply,
     /// The `MigrationEvent`s of a migration to `node`.
-    Migrate { id: String, node: String, options: MigrationOptions } -> (),
+    Migrate { id: JobId, node: String, options: MigrationOptions } -> (),
     /// The `MigrationEvent`s of a checkpoint, whose client waits on the requesting node with this ticket.
-    Checkpoint { id: String, to: NodeAddress, ticket: u64 } -> (),
+    Checkpoint { id: JobId, to: NodeAddress, ticket: u64 } -> (),
     /// A checkpoint, from the job's shim to the client with this ticket.
     File { ticket: u64 } -> (),
     /// A migration between the shims, if the offer is accepted.
     Offer as "move_offer" (offer: Box<MoveOffer>) -> OfferResponse,
     /// An additional connection between the shims.
-    Channel { id: String, from: String, channel: api::Channel } -> (),
+    Channel { id: JobId, from: String, channel: api::Channel } -> (),
     /// The relay connection to the job's home node. `epoch` is that at the start of the migration.
-    Relay as "line" { id: String, from: NodeAddress, epoch: u64 } -> (),
+    Relay as "line" { id: JobId, from: NodeAddress, epoch: u64 } -> (),
     /// A `volumes::transfer`.
     Storage(arriving: Arriving) -> (),
     /// A `volumes::transfer` that keeps a standby copy of the volumes with these IDs.
-    Standby { id: String, from: String, volumes: Vec<String>, records: Vec<VolumeRecord> } -> (),
+    Standby { id: JobId, from: String, volumes: Vec<String>, records: Vec<VolumeRecord> } -> (),
     /// The frames of [`api::archive`].
     Archive(request: Box<api::archive::ArchiveRequest>) -> (),
     /// An `images::send`.
@@ -224,7 +224,7 @@ requests!(enum BindRequest in PeerRequest::Bind {
     /// The name of that node's latest copy.
     FindBind(bind: Box<Bind>) -> Option<String>,
     /// That node gets copies of a job's read-only binds from the requesting node.
-    KeepBinds { id: String, storage: Box<JobStorage>, from: String } -> (),
+    KeepBinds { id: JobId, storage: Box<JobStorage>, from: String } -> (),
     /// That node, the origin, gets the requesting node's copy of a writable file, and stores it.
     WriteBack { bind: Box<Bind>, from: String } -> (),
     /// That node, the origin, gets a writable file back from whichever node has it.
@@ -256,11 +256,11 @@ requests!(enum CopyRequest in PeerRequest::Copy {
 
 requests!(enum JobRequest in PeerRequest::Job {
     /// Hands a job that doesn't run to node `to`.
-    Relocate { id: String, to: String } -> (),
+    Relocate { id: JobId, to: String } -> (),
     /// Responds once that node holds the job.
     Receive(offer: Box<jobs::Offer>) -> (),
     /// The files of a job's log.
-    ReadLog(id: String) -> Vec<ByteBuf>,
+    ReadLog(id: JobId) -> Vec<ByteBuf>,
     /// Starts the job that replaces a lost one.
     Replace(definition: Box<JobDefinition>, recovery: Recovery) -> JobView,
     /// As [`Replace`], unless the lost job was stopped.

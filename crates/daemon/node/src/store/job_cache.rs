@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use api::JobId;
 use cluster_addr::JobRecord;
 use parking_lot::{Mutex, MutexGuard};
 
 /// The job records that this daemon last read from the store, by job ID.
 #[derive(Debug, Default)]
-pub struct JobCache(Mutex<BTreeMap<String, JobRecord>>);
+pub struct JobCache(Mutex<BTreeMap<JobId, JobRecord>>);
 
 impl JobCache {
     pub fn all(&self) -> Vec<JobRecord> {
@@ -24,26 +25,26 @@ impl JobCache {
         self.lock().values().filter_map(map).collect()
     }
 
-    pub fn get(&self, id: &str) -> Option<JobRecord> {
-        self.lock().get(id).cloned()
+    pub fn get(&self, id: JobId) -> Option<JobRecord> {
+        self.lock().get(&id).cloned()
     }
 
     /// Replaces all records, and returns the previous records of jobs that no longer exist.
     pub fn replace_all(&self, records: &[JobRecord]) -> Vec<JobRecord> {
-        let fresh: BTreeMap<_, _> = records.iter().map(|record| (record.id.to_string(), record.clone())).collect();
+        let fresh: BTreeMap<_, _> = records.iter().map(|record| (record.id, record.clone())).collect();
         let before = std::mem::replace(&mut *self.lock(), fresh.clone());
         before.into_iter().filter(|(id, _)| !fresh.contains_key(id)).map(|(_, record)| record).collect()
     }
 
     /// Replaces one job's record, or removes it if `record` is `None`. Returns the previous record.
-    pub fn update(&self, id: &str, record: Option<JobRecord>) -> Option<JobRecord> {
+    pub fn update(&self, id: JobId, record: Option<JobRecord>) -> Option<JobRecord> {
         match record {
-            Some(record) => self.lock().insert(id.to_owned(), record),
-            None => self.lock().remove(id),
+            Some(record) => self.lock().insert(id, record),
+            None => self.lock().remove(&id),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, JobRecord>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<JobId, JobRecord>> {
         // Every change is a single call, so a panic can't leave the map inconsistent.
         self.0.lock()
     }

@@ -122,7 +122,7 @@ impl Records {
         let read = async {
             let claim = Read::get(&*client, &job_key(id)).await?;
             let lost = if claim.is_none() { Read::get(&*client, &lost_key(id)).await? } else { None };
-            Ok(Records { id: id.clone(), claim, lost, manifest: Read::get(&*client, &manifest_key(id)).await? })
+            Ok(Records { id: *id, claim, lost, manifest: Read::get(&*client, &manifest_key(id)).await? })
         };
         read.await.map_err(|error| store.report_error(error))
     }
@@ -134,18 +134,18 @@ impl Records {
     #[boxed]
     pub async fn list(store: &Store) -> Result<Vec<Records>, ApiError> {
         fn of(all: &mut BTreeMap<JobId, Records>, id: JobId) -> &mut Records {
-            all.entry(id.clone()).or_insert_with(|| Records::empty(id))
+            all.entry(id).or_insert_with(|| Records::empty(id))
         }
         let (client, mut all) = (store.cluster().map(|_| store.client())?, BTreeMap::new());
         let explain = |error: StoreError| store.report_error(error.into());
         for claim in Read::<JobRecord>::list(&*client, JOBS).await.map_err(explain)? {
-            of(&mut all, claim.value.id.clone()).claim.replace(claim);
+            of(&mut all, claim.value.id).claim.replace(claim);
         }
         for lost in Read::<LostJob>::list(&*client, LOST).await.map_err(explain)? {
-            of(&mut all, lost.value.job.id.clone()).lost.replace(lost);
+            of(&mut all, lost.value.job.id).lost.replace(lost);
         }
         for manifest in Read::<Manifest>::list(&*client, MANIFESTS).await.map_err(explain)? {
-            of(&mut all, manifest.value.job.id.clone()).manifest.replace(manifest);
+            of(&mut all, manifest.value.job.id).manifest.replace(manifest);
         }
         let mut all = Vec::from_iter(all.into_values());
         all.sort_by_key(|records| std::cmp::Reverse(records.job().map(|job| job.started_ms)));

@@ -54,8 +54,7 @@ fn unpublished(node: &Node) -> Option<Finding> {
     missing.retain(|record| !record.name.split('.').any(str::is_empty));
     loop {
         let zone = file.current();
-        missing
-            .retain(|record| !zone.contains(record.address.into()) && node.job_cache.get(record.id.as_str()).is_some());
+        missing.retain(|record| !zone.contains(record.address.into()) && node.job_cache.get(record.id).is_some());
         let name = &missing.first()?.name;
         if began.elapsed() > PUBLISH_TIMEOUT {
             return Some(Finding::new(

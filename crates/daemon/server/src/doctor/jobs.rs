@@ -12,7 +12,7 @@ pub async fn check(node: &Node) -> Vec<Finding> {
     let (jobs, records) = (node.jobs.all(), node.job_cache.all());
     let is_replaced = |job: &LocalJob| {
         let spec = &job.file.spec;
-        records.iter().any(|record| record.name == spec.name && record.id.as_str() != spec.id)
+        records.iter().any(|record| record.name == spec.name && record.id != spec.id)
             || jobs
                 .iter()
                 .any(|other| other.file.spec.name == spec.name && other.file.spec.created_ms > spec.created_ms)
@@ -20,7 +20,7 @@ pub async fn check(node: &Node) -> Vec<Finding> {
     let mut findings =
         Vec::from_iter(jobs.iter().filter_map(|job| examine(job, &node.name).filter(|_| !is_replaced(job))));
     for record in records.iter().filter(|record| record.home.is_some() && record.owner.node == node.name) {
-        if let Some(job) = node.jobs.get(record.id.as_str()) {
+        if let Some(job) = node.jobs.get(record.id) {
             findings.extend(examine_home(&job, &node.name).await);
         }
     }

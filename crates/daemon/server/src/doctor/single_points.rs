@@ -88,7 +88,7 @@ async fn volumes(node: &Arc<Node>) -> Vec<SinglePoint> {
     // The volume of a forgotten node is lost already.
     for volume in volumes.iter().map(|stored| &stored.record).filter(|it| node.members.get(&it.node).is_some()) {
         let (name, holder) = (volume.name(), &volume.node);
-        match jobs.iter().find(|job| volume.job.as_ref().is_some_and(|id| id.as_str() == job.id)) {
+        match jobs.iter().find(|job| volume.job == Some(job.id.job)) {
             Some(job) => of_jobs.entry((&job.name, holder)).or_insert((job, Vec::new())).1.push(name),
             None => points.push(SinglePoint::new(
                 "volume",
@@ -100,8 +100,7 @@ async fn volumes(node: &Arc<Node>) -> Vec<SinglePoint> {
     // Only a job that runs reports its standby copy.
     let mut protected = Vec::new();
     for (job, _) in of_jobs.values().filter(|(job, _)| job.standby.is_none() && job.state != JobState::Running) {
-        if let Ok(id) = job.id.parse()
-            && let Ok(Some(stored)) = StoredDefinition::read(&node.store, &id).await
+        if let Ok(Some(stored)) = StoredDefinition::read(&node.store, &job.id.job).await
             && stored.definition.standby.is_some()
         {
             protected.push(job.id.clone());

@@ -7,7 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use cluster_addr::records::CLUSTER_KEY;
 use cluster_addr::store::etcd::{Etcd, EtcdLocation};
-use cluster_addr::{Cluster, ClusterError, ClusterRecord, ClusterStore, Embedded, JobRecord, NodeRecord, StoreError};
+use cluster_addr::{
+    Cluster, ClusterError, ClusterRecord, ClusterStore, Embedded, JobId, JobRecord, NodeRecord, StoreError,
+};
 use daemon_cluster::network::gateway;
 use daemon_cluster::pki::renew;
 use daemon_cluster::replication::migrate::{finish, refuse_unfinished};
@@ -479,8 +481,8 @@ async fn refuse_duplicate_name(node: &Arc<Node>, directory: &dyn ClusterStore) -
 async fn refuse_orphans(node: &Node, records: &[JobRecord]) -> anyhow::Result<()> {
     /// How long a shim may outlive the removal of its job.
     const EXIT_TIME: Duration = Duration::from_secs(1);
-    let known = |job: &str| node.jobs.is_here(job) || records.iter().any(|record| record.id.as_str() == job);
-    let is_ours = |shim: &RunningShim| shim.directory.starts_with(node.paths.jobs()) && !known(&shim.job);
+    let known = |job: JobId| node.jobs.is_here(job) || records.iter().any(|record| record.id == job);
+    let is_ours = |shim: &RunningShim| shim.directory.starts_with(node.paths.jobs()) && !known(shim.job);
     if node.machine.shims().iter().any(is_ours) {
         tokio::time::sleep(EXIT_TIME).await;
     }

@@ -94,8 +94,7 @@ pub async fn take_over(node: &Arc<Node>, expected: Option<String>) -> Result<Sto
     }
     let state = node.store.backup_state().filter(|state| state.keeper.as_ref() == Some(own));
     let current_ms = state.and_then(|state| state.current_ms).unwrap_or(kept.requested_ms);
-    let mut report = StoreTakeover::default();
-    (report.node, report.former, report.backup_age_ms) = (own.clone(), former, unix_ms().saturating_sub(current_ms));
+    let report = StoreTakeover { node: own.clone(), former, backup_age_ms: unix_ms().saturating_sub(current_ms) };
 
     serve(node, saved, &kept.backup).await.map_err(|error| {
         refusal(format!("{error:#}"), format!("remove that cause on node {own}, and repeat the command"))

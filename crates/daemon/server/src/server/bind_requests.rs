@@ -17,7 +17,7 @@ pub async fn serve(node: &Arc<StorageContext>, stream: &mut PeerStream, request:
         }
         BindRequest::FindBind(bind) => stream.reply::<FindBind>(transfer::find(node, *bind).await).await,
         BindRequest::KeepBinds { id, storage, from } => {
-            stream.reply::<KeepBinds>(transfer::fetch_all(node, &id, *storage, &from).await.map(drop)).await
+            stream.reply::<KeepBinds>(transfer::fetch_all(node, id, *storage, &from).await.map(drop)).await
         }
         BindRequest::WriteBack { bind, from } => {
             stream.reply::<WriteBack>(write_back::receive(node, *bind, &from).await).await

@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, MigrationEvent, MigrationOptions, NodeAddress, Reply};
+use api::{ApiError, ErrorKind, JobId, MigrationEvent, MigrationOptions, NodeAddress, Reply};
 use cluster_addr::store::StoreError;
 use daemon_cluster::network::{entry, gateway, paths};
 use daemon_cluster::pki::issue;
@@ -254,15 +254,15 @@ async fn serve_requests(
             PeerRequest::Exec { id, request } => {
                 return daemon_jobs::streams::exec::serve_peer(&node.lifecycle, stream, &id, request).await;
             }
-            PeerRequest::PortForward { id, port } => return port_forward::serve_peer(node, stream, &id, port).await,
+            PeerRequest::PortForward { id, port } => return port_forward::serve_peer(node, stream, id, port).await,
             PeerRequest::Migrate { id, node: to, options } => {
-                return serve_move(node, stream, &id, &to, &options).await;
+                return serve_move(node, stream, id, &to, &options).await;
             }
             PeerRequest::Relay { id, from, epoch } => {
-                return relay::serve_relay(&node.jobs, stream, &id, from, epoch).await;
+                return relay::serve_relay(&node.jobs, stream, id, from, epoch).await;
             }
             PeerRequest::Checkpoint { id, to, ticket } => {
-                return serve_checkpoint(node, stream, &id, to, ticket).await;
+                return serve_checkpoint(node, stream, id, to, ticket).await;
             }
             PeerRequest::Storage(arriving) => return receive::take(&node.storage, stream, arriving).await,
             PeerRequest::Standby { id, from, volumes, records } => {
@@ -276,7 +276,7 @@ async fn serve_requests(
             PeerRequest::File { ticket } => return checkpoint_link::take(&node.migrations, stream, ticket).await,
             PeerRequest::Offer(offer) => return target::take(&node.migrations, stream, *offer).await,
             PeerRequest::Channel { id, from, channel } => {
-                return channels::accept(&node.jobs, stream, &id, from, channel).await;
+                return channels::accept(&node.jobs, stream, id, from, channel).await;
             }
             PeerRequest::Probe => return link_probe::serve(stream).await,
             other => handle(node, &mut stream, other).await?,
@@ -356,7 +356,7 @@ fn greet(node: &Node, hello: &Hello) -> Result<Welcome, ApiError> {
 }
 
 /// Forwards a request to the shim of a local job.
-async fn query_shim(jobs: &Registry, id: &str, query: &serde_json::Value) -> Result<serde_json::Value, ApiError> {
+async fn query_shim(jobs: &Registry, id: JobId, query: &serde_json::Value) -> Result<serde_json::Value, ApiError> {
     locate::local(jobs, id)?.shim().forward(query).await
 }
 
@@ -407,28 +407,28 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::RenewAll>(Ok(grants.collect())).await
         }
         PeerRequest::Job(JobRequest::Relocate { id, to }) => {
-            stream.reply::<request::Relocate>(relocate::between(node, &id, &node.name, &to).await).await
+            stream.reply::<request::Relocate>(relocate::between(node, id, &node.name, &to).await).await
         }
         PeerRequest::Job(JobRequest::Receive(offer)) => {
             stream.reply::<request::Receive>(relocate::receive(&node.lifecycle, *offer).await).await
         }
         PeerRequest::Job(JobRequest::ReadLog(id)) => {
-            stream.reply::<request::ReadLog>(relocate::read_log(&node.jobs, &id).await).await
+            stream.reply::<request::ReadLog>(relocate::read_log(&node.jobs, id).await).await
         }
         PeerRequest::Lifecycle { id, request } => {
             stream
-                .reply::<request::Lifecycle>(daemon_jobs::commands::handle_here(&node.lifecycle, &id, request).await)
+                .reply::<request::Lifecycle>(daemon_jobs::commands::handle_here(&node.lifecycle, id, request).await)
                 .await
         }
         PeerRequest::Upgrade { id, options } => {
             stream
                 .reply::<request::Upgrade>(
-                    daemon_jobs::commands::upgrade::begin_here(&node.lifecycle, &id, *options).await,
+                    daemon_jobs::commands::upgrade::begin_here(&node.lifecycle, id, *options).await,
                 )
                 .await
         }
         PeerRequest::AwaitRelease { id } => {
-            locate::await_release(&node.jobs, &id).await;
+            locate::await_release(&node.jobs, id).await;
             stream.reply::<request::AwaitRelease>(Ok(())).await
         }
         PeerRequest::WatchEcho(probe) => {
@@ -443,7 +443,7 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             let checked = async {
                 preflight::dry_run(
                     &node.migrations,
-                    &locate::Located::of_local(&*locate::local(&node.jobs, &id)?),
+                    &locate::Located::of_local(&*locate::local(&node.jobs, id)?),
                     &to,
                     &options,
                 )
@@ -453,13 +453,11 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
         }
         PeerRequest::PredictMigration { id, node: to, options } => {
             stream
-                .reply::<request::PredictMigration>(
-                    prediction::dry_run_here(&node.migrations, &id, &to, &options).await,
-                )
+                .reply::<request::PredictMigration>(prediction::dry_run_here(&node.migrations, id, &to, &options).await)
                 .await
         }
         PeerRequest::CancelMigration { id } => {
-            stream.reply::<request::CancelMigration>(cancel::cancel_here(node, &id).await).await
+            stream.reply::<request::CancelMigration>(cancel::cancel_here(node, id).await).await
         }
         PeerRequest::Admit(offer, needs) => {
             stream.reply::<request::Admit>(target::admit(&node.migrations, &offer, needs.into_vec()).await).await
@@ -483,7 +481,7 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
         PeerRequest::Copy(request) => super::copy_requests::serve(&node.storage, stream, request).await,
         PeerRequest::Bind(request) => super::bind_requests::serve(&node.storage, stream, request).await,
         PeerRequest::CheckpointStorage { id } => {
-            stream.reply::<request::CheckpointStorage>(checkpoints::snapshot_here(&node.jobs, &node.name, &id)).await
+            stream.reply::<request::CheckpointStorage>(checkpoints::snapshot_here(&node.jobs, &node.name, id)).await
         }
         PeerRequest::PrepareRestore { id, snapshot, allow_stale_ms } => {
             stream
@@ -495,21 +493,21 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::LocalStats>(Ok(daemon_cluster::load::stats::of_node(&node.load).await)).await
         }
         PeerRequest::Inspect { id } => {
-            stream.reply::<request::Inspect>(query::inspect_here(&node.lifecycle, &id).await).await
+            stream.reply::<request::Inspect>(query::inspect_here(&node.lifecycle, id).await).await
         }
         PeerRequest::Ask { id, question: query } => {
-            stream.reply::<request::Ask>(query_shim(&node.jobs, &id, &query).await).await
+            stream.reply::<request::Ask>(query_shim(&node.jobs, id, &query).await).await
         }
         PeerRequest::HasBegun { id, epoch } => {
-            stream.reply::<request::HasBegun>(Ok(rollback::has_begun(&node.jobs, &id, epoch))).await
+            stream.reply::<request::HasBegun>(Ok(rollback::has_begun(&node.jobs, id, epoch))).await
         }
         PeerRequest::Withdraw { id, epoch } => {
             stream
-                .reply::<request::Withdraw>(rollback::withdraw(&node.jobs, &id, epoch).map_err(ApiError::internal))
+                .reply::<request::Withdraw>(rollback::withdraw(&node.jobs, id, epoch).map_err(ApiError::internal))
                 .await
         }
         PeerRequest::ResolveMove { id, gone } => {
-            let result = match locate::local(&node.jobs, &id) {
+            let result = match locate::local(&node.jobs, id) {
                 Ok(job) => resolve::resolve_here(node, &job, gone.as_deref()).await,
                 Err(error) => Err(error),
             };
@@ -564,7 +562,7 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::Sweep>(Ok(())).await
         }
         PeerRequest::Remove { id } => {
-            stream.reply::<request::Remove>(daemon_jobs::commands::remove_here(node, &id).await).await
+            stream.reply::<request::Remove>(daemon_jobs::commands::remove_here(node, id).await).await
         }
         PeerRequest::LogTimes { id, from } => {
             stream.reply::<request::LogTimes>(daemon_jobs::streams::log_times::local(&node.jobs, &id, from).await).await
@@ -638,7 +636,7 @@ async fn serve_attach(jobs: &Registry, mut stream: PeerStream, request: attach::
 
 #[boxed]
 async fn serve_capture(jobs: &Registry, mut stream: PeerStream, request: capture::Request) -> io::Result<()> {
-    let job = match locate::local(jobs, &request.id) {
+    let job = match locate::local(jobs, request.id) {
         Ok(job) => job,
         Err(error) => return stream.refuse(error).await,
     };
@@ -654,7 +652,7 @@ async fn serve_capture(jobs: &Registry, mut stream: PeerStream, request: capture
 async fn serve_move(
     node: &Arc<Daemon>,
     stream: PeerStream,
-    id: &str,
+    id: JobId,
     to: &str,
     options: &MigrationOptions,
 ) -> io::Result<()> {
@@ -670,7 +668,7 @@ async fn serve_move(
 async fn serve_checkpoint(
     node: &Arc<Daemon>,
     stream: PeerStream,
-    id: &str,
+    id: JobId,
     to: NodeAddress,
     ticket: u64,
 ) -> io::Result<()> {

@@ -148,8 +148,8 @@ async fn no_job_slips_onto_a_node_while_it_is_drained() {
         let left: Vec<_> = a.jobs().await.jobs.into_iter().filter(|job| job.node == "B").collect();
         assert!(started + sent > 0 && left.is_empty(), "{left:?}");
         for job in a.jobs().await.jobs {
-            a.kill_job(&job.id, 15).await.unwrap();
-            until(async || a.client.call(&request::Remove::new(job.id.clone())).await.ok()).await;
+            a.kill_job(&job.id.to_string(), 15).await.unwrap();
+            until(async || a.client.call(&request::Remove::new(job.id.to_string())).await.ok()).await;
         }
         a.client.call(&request::Undrain::new(Some("B".into()))).await.unwrap();
     }

@@ -49,7 +49,7 @@ impl Machine for FakeMachine {
     fn start_shim(&self, job: &JobPaths, listener: StdListener, _: EnvironmentFile) -> io::Result<ShimExit> {
         listener.set_nonblocking(true)?;
         let job = job.clone();
-        let id = job.root().file_name().unwrap().to_string_lossy().into_owned();
+        let id = job.root().file_name().unwrap().to_string_lossy().parse().unwrap();
         let running = RunningShim { job: id, directory: job.root().to_owned(), process: 1 };
         let entry = (self.name.clone(), running);
         let shims = Arc::clone(&self.host.shims);
@@ -134,7 +134,7 @@ impl Machine for FakeMachine {
         shims.iter().filter(|(name, _)| *name == self.name).map(|(_, shim)| shim.clone()).collect()
     }
 
-    fn remove_cgroup(&self, _: &str) -> ShimExit {
+    fn remove_cgroup(&self, _: JobId) -> ShimExit {
         Box::pin(async {})
     }
 }
@@ -217,7 +217,7 @@ impl Shim {
                     pages_at: None,
                     health: None,
                     has_notified: None,
-                    id: self.file.spec.id.clone(),
+                    id: self.file.spec.id,
                     state: if is_receiving { api::ShimState::Receiving } else { api::ShimState::Running },
                     epoch: self.file.epoch,
                     // No process has this PID.
@@ -335,7 +335,7 @@ impl Shim {
     /// Repeats a fence until it wins, as a real shim does when its target is silent.
     async fn fence(&self, epoch: u64) -> u64 {
         let node = &self.file.node.name;
-        let fence = request::Transfer::new(self.file.spec.id.clone(), epoch, node.clone(), node.clone(), None);
+        let fence = request::Transfer::new(self.file.spec.id, epoch, node.clone(), node.clone(), None);
         loop {
             tokio::time::sleep(STEP).await;
             if self.paths.root().join(MAY_FENCE).exists()
@@ -359,7 +359,7 @@ impl Shim {
             self.event.send_replace(ShimEvent::Failed(error));
             return;
         }
-        let transfer = request::Transfer::new(spec.id.clone(), *epoch, source, node.name.clone(), None);
+        let transfer = request::Transfer::new(spec.id, *epoch, source, node.name.clone(), None);
         let client = Client::new(control.clone());
         let won = loop {
             match client.call(&transfer).await {

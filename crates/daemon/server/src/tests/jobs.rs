@@ -41,7 +41,7 @@ async fn reports_of_a_job_share_a_connection_and_changes_get_their_own() {
     let peers = Peers::new("B", Trust::load(&a.paths.root().join("no-identity")).unwrap());
     peers.set_cluster(&a.client.call(&request::Status::new()).await.unwrap().cluster.unwrap());
     let send = async |request| {
-        peers.request_without_timeout(proxy, Lifecycle { id: job.id.clone(), request }).await.unwrap();
+        peers.request_without_timeout(proxy, Lifecycle { id: job.id.job, request }).await.unwrap();
         connections.load(Ordering::Relaxed)
     };
     for request in [LifecycleRequest::Report, LifecycleRequest::Describe, LifecycleRequest::Report] {
@@ -58,7 +58,7 @@ async fn a_job_can_be_listed_and_killed_from_any_node() {
     assert_eq!((job.node.as_str(), job.state, job.epoch), ("A", JobState::Running, 1));
     assert_eq!(kind(b.run("web", "prog", "B").await.unwrap_err()), ErrorKind::Conflict, "names are unique");
     let seen = b.job("web").await.unwrap();
-    assert_eq!((seen.id.as_str(), seen.state), (job.id.as_str(), JobState::Running));
+    assert_eq!((&seen.id, seen.state), (&job.id, JobState::Running));
     until(async || cluster.route("B", job.address)).await;
     assert_eq!(cluster.route("B", job.address), Some(a.peer.ip()));
     let address6 = job.address6.unwrap();
@@ -66,7 +66,7 @@ async fn a_job_can_be_listed_and_killed_from_any_node() {
     assert_eq!(cluster.route("B", address6), "::1".parse().ok());
     assert_eq!(cluster.route("A", job.address), None);
 
-    let mut output = b.attach(&job.id[..8]).await;
+    let mut output = b.attach(&job.id.to_string()[..8]).await;
     let mut next = 0;
     assert_eq!(read_output(&mut output, &mut next, 5).await, None);
     b.kill_job("web", 15).await.unwrap();
@@ -79,8 +79,8 @@ async fn a_job_can_be_listed_and_killed_from_any_node() {
     assert_ne!(again.address, job.address, "the address is quarantined");
     assert_eq!(kind(a.client.call(&request::Remove::new("web".into())).await.unwrap_err()), ErrorKind::Conflict);
     a.kill_job("web", 15).await.unwrap();
-    until(async || a.client.call(&request::Remove::new(again.id.clone())).await.ok()).await;
-    b.client.call(&request::Remove::new(job.id.clone())).await.unwrap();
+    until(async || a.client.call(&request::Remove::new(again.id.to_string())).await.ok()).await;
+    b.client.call(&request::Remove::new(job.id.to_string())).await.unwrap();
     assert_eq!(a.jobs().await.jobs, []);
     assert_eq!(kind(a.kill_job("web", 15).await.unwrap_err()), ErrorKind::NotFound);
 }
@@ -112,7 +112,7 @@ async fn jobs_outlive_their_daemon() {
     assert_eq!(gone.state, JobState::Unreachable);
     assert!(!a.jobs().await.warnings.is_empty(), "a warning gives the reason");
     // The job ends while its daemon is down.
-    let shim = Client::new(cluster.dir.path().join("B/jobs").join(&brief.id).join("shim.sock"));
+    let shim = Client::new(cluster.dir.path().join("B/jobs").join(brief.id.to_string()).join("shim.sock"));
     shim.request_with::<_, ()>(&ShimRequest::Kill { signal: 1 }).await.unwrap();
 
     let b = cluster.daemon("B", Some(peer), JoinMode::Join(a.peer)).await;
@@ -129,7 +129,7 @@ async fn a_corrupt_job_file_is_recovered_from_the_shim() {
     let cluster = TestCluster::new();
     let (a, b) = cluster.pair().await;
     let job = b.run("web", "prog", "B").await.unwrap();
-    let path = cluster.dir.path().join("B/jobs").join(&job.id).join("job.json");
+    let path = cluster.dir.path().join("B/jobs").join(job.id.to_string()).join("job.json");
     let whole = std::fs::read(&path).unwrap();
     let peer = b.kill();
     std::fs::write(&path, &whole[..whole.len() / 2]).unwrap();

@@ -24,7 +24,7 @@ async fn output_and_routes_follow_a_move() {
     until(async || cluster.route("B", job.address6.unwrap()).is_none().then_some(())).await;
     let goal = next + 10;
     assert_eq!(read_output(&mut output, &mut next, goal).await, None, "the stream goes on");
-    until(async || (!a.paths.job(&job.id).root().exists()).then_some(())).await;
+    until(async || (!a.paths.job(job.id.job.as_str()).root().exists()).then_some(())).await;
 
     a.kill_job("web", 15).await.unwrap();
     assert_eq!(read_output(&mut output, &mut next, u64::MAX).await, Some(Exit::Signal(15)));
@@ -66,8 +66,8 @@ async fn a_job_can_return_while_its_previous_shim_is_still_exiting() {
         assert_matches!(end, MigrationEvent::Done(MigrationOutcome::Moved(_)));
         let runs = |job: &JobView| (job.node.as_str(), job.epoch, job.state) == (name, epoch, JobState::Running);
         until(async || node.job("web").await.filter(runs)).await;
-        until(async || (!other.paths.job(&job.id).root().exists()).then_some(())).await;
-        assert!(node.paths.job(&job.id).root().exists());
+        until(async || (!other.paths.job(job.id.job.as_str()).root().exists()).then_some(())).await;
+        assert!(node.paths.job(job.id.job.as_str()).root().exists());
     }
 }
 
@@ -83,7 +83,7 @@ async fn a_move_that_fails_leaves_the_job_where_it_was() {
     assert_matches!(end, MigrationEvent::Done(MigrationOutcome::Aborted { .. }));
     let seen = until(async || b.job("web").await.filter(|job| job.state == JobState::Running)).await;
     assert_eq!((seen.node.as_str(), seen.epoch), ("A", 1));
-    until(async || (!b.paths.job(&job.id).root().exists()).then_some(())).await;
+    until(async || (!b.paths.job(job.id.job.as_str()).root().exists()).then_some(())).await;
     let to_itself = request::Migrate::new("web".into(), "A".into(), Default::default());
     assert_eq!(kind(a.client.stream(&to_itself).await.unwrap_err()), ErrorKind::Invalid);
 }
@@ -102,7 +102,7 @@ async fn a_job_rolls_back_if_the_target_can_not_start_it() {
     });
     assert_eq!(back.await, TransferReply::Won { epoch: 3 });
     assert_eq!(b.transfer(&job, 1, "B", "B").await, TransferReply::Won { epoch: 3 }, "asked again");
-    until(async || (!a.paths.job(&job.id).root().exists()).then_some(())).await;
+    until(async || (!a.paths.job(job.id.job.as_str()).root().exists()).then_some(())).await;
     b.kill_job("web", 15).await.unwrap();
     until(async || a.run("web", "prog", "A").await.ok()).await;
 }

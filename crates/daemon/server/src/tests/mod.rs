@@ -216,7 +216,7 @@ impl Daemon {
 
     async fn transfer(&self, job: &JobView, from_epoch: u64, from: &str, to: &str) -> TransferReply {
         let (job, from_node, to_node) = (job.id.clone(), from.to_owned(), to.to_owned());
-        self.client.call(&request::Transfer::new(job, from_epoch, from_node, to_node, None)).await.unwrap()
+        self.client.call(&request::Transfer::new(job.job, from_epoch, from_node, to_node, None)).await.unwrap()
     }
 }
 

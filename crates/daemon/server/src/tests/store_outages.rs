@@ -7,9 +7,9 @@ use super::*;
 impl Daemon {
     /// Begins a migration that never finishes, and waits until the source's shim is in it.
     async fn begin_endless_move(&self, job: &JobView, node: &str) {
-        let request = request::Migrate::new(job.id.clone(), node.into(), Default::default());
+        let request = request::Migrate::new(job.id.to_string(), node.into(), Default::default());
         self.client.stream(&request).await.unwrap();
-        let mut shim = Connection::connect(&self.paths.job(&job.id).socket()).await.unwrap();
+        let mut shim = Connection::connect(&self.paths.job(job.id.job.as_str()).socket()).await.unwrap();
         shim.send(&ShimRequest::Watch).await.unwrap();
         while !matches!(shim.receive().await.unwrap().expect("an event"), ShimEvent::Moving { .. }) {}
     }
@@ -57,7 +57,7 @@ async fn a_job_keeps_running_if_its_record_vanishes_during_a_migration() {
         assert_matches!(done, Ok(Ok(StoreResponse::Transact(Outcome::Done(_)))));
     };
     b.begin_endless_move(&job, "A").await;
-    let shim = a.paths.job(&job.id).socket();
+    let shim = a.paths.job(job.id.job.as_str()).socket();
     forget().await;
     let reply = b.transfer(&job, 1, "B", "B").await;
     assert_matches!(reply, TransferReply::Unknown { .. }, "A may still get it: {reply:?}");
@@ -82,7 +82,7 @@ async fn a_stuck_migration_is_resolved_once_the_target_withdraws() {
     }
     let (at, peer) = (c.kill(), a.kill());
     for job in &jobs {
-        std::fs::write(b.paths.job(&job.id).root().join(fake_machine::MAY_FENCE), "").unwrap();
+        std::fs::write(b.paths.job(job.id.job.as_str()).root().join(fake_machine::MAY_FENCE), "").unwrap();
     }
     let resolve = async |job: &str, gone: Option<&str>| {
         let request = request::ResolveMove::new(job.into(), gone.map(Into::into));
@@ -123,7 +123,7 @@ async fn a_job_that_runs_on_the_target_stays_there_after_a_store_rollback() {
     // The migration needs the store, to which B reconnects after a moment.
     until(async || b.run("probe", "prog", "B").await.ok()).await;
     b.begin_endless_move(&job, "C").await;
-    until(async || c.paths.job(&job.id).begun(2).exists().then_some(())).await;
+    until(async || c.paths.job(job.id.job.as_str()).begun(2).exists().then_some(())).await;
     let _a = restart(a, &copy, &file).await;
     let response = until(async || match b.transfer(&job, 1, "B", "B").await {
         TransferReply::Unknown { .. } | TransferReply::NotMade { .. } => None,
@@ -141,7 +141,7 @@ async fn resolving_does_not_resume_a_job_that_has_migrated_again() {
     b.begin_endless_move(&job, "C").await;
     until(async || c.job("web").await.filter(|job| job.node == "C" && job.state == JobState::Running)).await;
     let MigrationEvent::Done(MigrationOutcome::Moved(_)) = c.move_job("web", "A").await else { panic!("moved") };
-    until(async || (!c.paths.job(&job.id).root().exists()).then_some(())).await;
+    until(async || (!c.paths.job(job.id.job.as_str()).root().exists()).then_some(())).await;
     a.kill();
     let request = request::ResolveMove::new("web".into(), None);
     let refused = b.client.call(&request).await.unwrap_err();

@@ -66,7 +66,7 @@ pub fn export(session: &Session, selectors: &[String]) -> Result<ArchiveOutcome,
         hint: error.hint.or_else(|| Some("repeat the command".into())),
         ..error
     };
-    let (job, begun) = (locate::local(&node.jobs, user.id.as_str()).map_err(explain)?, Instant::now());
+    let (job, begun) = (locate::local(&node.jobs, user.id).map_err(explain)?, Instant::now());
     session.wait(job.paused(async { point.fix() })).map_err(explain)?.map_err(|it| session.failed(&action, it))?;
     let downtime_us = u64::try_from(begun.elapsed().as_micros()).ok();
     let is_same = |before: &StoredVolume, now: &StoredVolume| {
@@ -102,7 +102,7 @@ pub fn require_running(job: Located) -> Result<Located, ApiError> {
 /// Handles [`api::archive::ArchiveRequest::SaveVolumes`].
 pub fn at_checkpoint(session: &Session, selector: &str) -> Result<ArchiveOutcome, ApiError> {
     let node = &session.node;
-    let job = locate::local(&node.jobs, &require_running(session.wait(locate::find(node, selector))?)?.id)?;
+    let job = locate::local(&node.jobs, require_running(session.wait(locate::find(node, selector))?)?.id)?;
     let volumes = Vec::from_iter(job.storage().volumes().cloned());
     if volumes.is_empty() {
         return Ok(session.outcome(volumes));

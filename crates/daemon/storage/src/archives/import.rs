@@ -68,7 +68,7 @@ pub fn import(
     let size = Size { bytes: size_bytes.or(old_bytes), is_preallocated: old.is_some_and(|old| old.preallocated) };
     let mut incoming = Incoming::image(session, &action, name, size)?;
     incoming.fill(from, &[])?;
-    incoming.volume.job = old.and_then(|old| old.job.clone());
+    incoming.volume.job = old.and_then(|old| old.job);
     let transaction = old.into_iter().fold(incoming.volume.replace(before.as_ref()), records::with_tombstone);
     // `migd cp` may have written to an empty volume meanwhile.
     let content = old.map(|old| (old, Content::of(node, old)));

@@ -101,7 +101,7 @@ enum Root {
 impl JobFiles {
     fn open(session: &Session, selector: &str, direction: &str) -> Result<JobFiles, ApiError> {
         let (selector, container) = api::added_containers::split_selector(selector);
-        let job = locate::local(&session.node.jobs, &session.wait(find(&session.node, selector))?.id)?;
+        let job = locate::local(&session.node.jobs, session.wait(find(&session.node, selector))?.id)?;
         let part = Part::of_container(Arc::clone(&job), container)?;
         let top = part.added().map_or_else(|| "/".to_owned(), |name| api::added_containers::join_path(name, "/"));
         let (action, status) = (format!("copy {direction} job {}", job.label()), job.status());
@@ -134,7 +134,7 @@ impl JobFiles {
             Root::Running(..) => Vec::from_iter(self.job.storage().volumes().map(|it| it.moved_to(&node.name))),
             Root::Idle(root) => Vec::from_iter(root.volumes.borrow().iter().map(|stored| stored.record.clone())),
         };
-        let ids = volumes.iter().map(|volume| volume.id.clone()).chain([self.job.id().to_owned()]);
+        let ids = volumes.iter().map(|volume| volume.id.clone()).chain([self.job.id().to_string()]);
         let writer = node.volumes.begin_writing(ids.collect()).map_err(|error| failed(&error))?;
         refuse_if_migrating()?;
         self.require_same(session)?;

@@ -96,7 +96,7 @@ impl Restore<'_> {
             Some((dependents::in_volume(self.mount, file).into_os_string().into_vec(), file.inode?))
         });
         incoming.fill((&self.saved.id, false), &Vec::from_iter(inodes))?;
-        incoming.volume.job = Some(self.job.clone());
+        incoming.volume.job = Some(self.job);
         let mut kept = present.as_ref().map(|stored| self.released(&records::renamed(&stored.record)));
         // The job's files get their former device number, unless another volume has reserved it.
         let mut others = self.session.wait(records::list(&self.session.node.store))?;
@@ -121,7 +121,7 @@ impl Restore<'_> {
             Some(stored) => stored.record.moved_to(&node.name),
             None => directory::new(node, path)?,
         };
-        volume.job = Some(self.job.clone());
+        volume.job = Some(self.job);
         let incoming = Incoming::directory(session, &self.action, volume.clone())?;
         incoming.fill((&self.saved.id, false), &[])?;
         let kept = PathBuf::from(format!("{path}.before-restore-{}", api::unix_ms()));

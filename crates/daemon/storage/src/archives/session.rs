@@ -78,9 +78,7 @@ impl Session {
     }
 
     pub fn outcome(&self, volumes: Vec<VolumeRecord>) -> ArchiveOutcome {
-        let mut outcome = ArchiveOutcome::default();
-        (outcome.node, outcome.volumes) = (self.node.name.clone(), volumes);
-        outcome
+        ArchiveOutcome { node: self.node.name.clone(), volumes, ..ArchiveOutcome::default() }
     }
 }
 

@@ -191,7 +191,7 @@ impl Start<'_> {
 
     /// The record doesn't name a job of this node that is still starting, or that was declared lost.
     fn refuse_if_taken_here(&self, volume: &VolumeRecord) -> Result<(), ApiError> {
-        let user = own_copy::running_user(self.node, volume).filter(|user| user.id() != self.id.as_str());
+        let user = own_copy::running_user(self.node, volume).filter(|user| user.id() != *self.id);
         let Some(user) = user else { return Ok(()) };
         let job = format!("{} on node {}", user.label(), self.node.name);
         Err(records::in_use(volume, &job, &format!("migd stop {:.12}", user.id())))

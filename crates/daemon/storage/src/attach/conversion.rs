@@ -99,7 +99,7 @@ impl Conversion {
             None => free_name(node, job, &target).await?,
         };
         let size = managed::Size { bytes: wanted.size_bytes, is_preallocated: false };
-        let volume = managed::create(node, &name, size, Some(id.clone())).await?;
+        let volume = managed::create(node, &name, size, Some(*id)).await?;
         Ok(Conversion { volume, target, directory, former })
     }
 

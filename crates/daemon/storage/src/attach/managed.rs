@@ -74,7 +74,7 @@ pub(crate) async fn create(
 /// As [`create`].
 #[boxed]
 pub async fn create_for(node: &Arc<StorageContext>, name: &str, job: &LocalJob) -> Result<VolumeRecord, ApiError> {
-    create(node, name, Size::default(), Some(job.id().parse().map_err(invalid)?)).await
+    create(node, name, Size::default(), Some(job.id())).await
 }
 
 /// Formats the image of a new volume. Returns its record, which the store doesn't have yet.

@@ -68,7 +68,7 @@ pub async fn with_directories(
             continue;
         }
         let mut volume = directory::of_running_job(node, &target).await?;
-        volume.job = Some(job.id().parse().map_err(invalid)?);
+        volume.job = Some(job.id());
         storage.mounts.push(Mount::new(Source::Volume(volume), target));
     }
     Ok(storage)
@@ -129,7 +129,7 @@ pub async fn for_restore(
                 None => return Err(absence.explain(node, &stored.record, None).await),
             },
         };
-        volume.job = Some(job.clone());
+        volume.job = Some(*job);
         before.push(stored);
     }
     // Another mount may take the number between the check below and the restore.

@@ -255,7 +255,7 @@ impl Resolved {
         if let RequestedSource::Volume(former) = &mount.source {
             definition.own_volumes.retain(|id| id != former || *id == volume.id);
         }
-        volume.job = Some(start.id.clone());
+        volume.job = Some(*start.id);
         self.writes.push((before, volume.clone()));
         Ok(volume)
     }

@@ -37,9 +37,12 @@ pub fn read(node: &Storage, storage: &JobStorage) -> Vec<ContainerFile> {
         bytes <= BYTES_MAX
     });
     let read = found.into_iter().filter_map(|(found, source, target)| {
-        let mut file = ContainerFile::default();
-        (file.path, file.content) = (target.clone(), std::fs::read(source).ok()?);
-        (file.owner, file.mode) = ((found.uid(), found.gid()), found.mode() & 0o777);
+        let file = ContainerFile {
+            path: target.clone(),
+            content: std::fs::read(source).ok()?,
+            owner: (found.uid(), found.gid()),
+            mode: found.mode() & 0o777,
+        };
         Some(file)
     });
     read.collect()

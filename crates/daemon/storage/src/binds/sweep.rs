@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::ApiError;
+use api::{ApiError, JobId};
 use daemon_node::store::manifests::Records;
 use daemon_node::task::boxed;
 use lifecycle::Custody;
@@ -37,11 +37,7 @@ async fn sweep_one(node: &Arc<StorageContext>, name: &str) -> Result<(), ApiErro
     let records = Records::read(&node.store, &job).await?;
     // The job that replaces a lost one uses its copy. It has saved its description before the lost one is removed.
     let is_removed = records.job().is_none() || records.custody() == Some(Custody::Removed);
-    if !is_removed
-        || node.jobs.get(job.as_str()).is_some()
-        || is_starting(node, job.as_str())
-        || copies_in_use(node).contains(name)
-    {
+    if !is_removed || node.jobs.get(job).is_some() || is_starting(node, job) || copies_in_use(node).contains(name) {
         return Ok(());
     }
     let Some(_lock) = Name::parse(name).and_then(|name| node.volumes.try_lock(name.bind)) else { return Ok(()) };
@@ -49,6 +45,6 @@ async fn sweep_one(node: &Arc<StorageContext>, name: &str) -> Result<(), ApiErro
     blocking(node, move |node| node.volumes.delete(&Location::Scratch(name), &Selection::all())).await
 }
 
-fn is_starting(node: &StorageContext, job: &str) -> bool {
+fn is_starting(node: &StorageContext, job: JobId) -> bool {
     node.jobs.handle(job).is_some_and(|handle| !handle.status().has_exited)
 }

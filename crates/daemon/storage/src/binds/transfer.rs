@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use api::{ApiError, Bind, ErrorKind, JobStorage, NodeAddress};
+use api::{ApiError, Bind, ErrorKind, JobId, JobStorage, NodeAddress};
 use daemon_node::obstacles::{self, Participants, Reason};
 use daemon_node::peer::protocol::Arriving;
 use daemon_node::peer::protocol::storage::{BindOutcome, SentBind};
@@ -62,7 +62,7 @@ pub(crate) async fn fetch(
 #[boxed]
 pub async fn fetch_all(
     node: &Arc<StorageContext>,
-    job: &str,
+    job: JobId,
     mut storage: JobStorage,
     from: &str,
 ) -> Result<JobStorage, ApiError> {
@@ -73,7 +73,7 @@ pub async fn fetch_all(
             continue;
         }
         let known = find(node, bind.clone()).await?;
-        let fetched = match fetch(node, job, bind, from, known).await {
+        let fetched = match fetch(node, job.as_str(), bind, from, known).await {
             Err(error) if error.kind == ErrorKind::NotFound => continue,
             fetched => fetched?,
         };

@@ -285,11 +285,17 @@ impl Report {
 }
 
 fn view(record: &VolumeRecord, users: &[&User], copies: Vec<CopyView>) -> VolumeView {
-    let mut view = VolumeView::default();
-    (view.name, view.id, view.node) = (record.name().to_owned(), record.id.clone(), record.node.clone());
-    (view.shared_with, view.created_ms, view.copies) = (record.shared_with.clone(), record.created_ms, copies);
-    view.job = users.iter().find(|user| !user.job.ended).map(|user| user.job.name.clone());
-    view.jobs = users.iter().map(|user| user.job.name.clone()).collect();
+    let mut view = VolumeView {
+        name: record.name().to_owned(),
+        id: record.id.clone(),
+        node: record.node.clone(),
+        shared_with: record.shared_with.clone(),
+        created_ms: record.created_ms,
+        copies,
+        job: users.iter().find(|user| !user.job.ended).map(|user| user.job.name.clone()),
+        jobs: users.iter().map(|user| user.job.name.clone()).collect(),
+        ..VolumeView::default()
+    };
     if let VolumeKind::Managed { size_bytes, .. } = record.kind {
         (view.managed, view.size_bytes, view.preallocated) = (true, Some(size_bytes), record.preallocated);
     }

@@ -68,7 +68,7 @@ pub(crate) async fn is_unused_layer(node: &StorageContext, users: &Users, volume
 /// The part of [`is_unused_layer`] that only the job's node knows. An upgrade reserves the job, then keeps the new
 /// layer attached, and then enters it in the description, so the checks are made in that order.
 pub fn is_unused_here(node: &StorageContext, layer: &VolumeRecord) -> bool {
-    let Some(job) = layer.job.as_ref().and_then(|job| node.jobs.handle(job.as_str())) else { return false };
+    let Some(job) = layer.job.and_then(|job| node.jobs.handle(job)) else { return false };
     let Ok(path) = node.volumes.path(&copies::location(layer)) else { return false };
     let is_free = job.status().operation.is_none();
     let is_detached = match path.metadata() {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::mpsc;
 
-use api::{ApiError, ErrorKind, HeldFile, JobStorage, Source, Usage};
+use api::{ApiError, ErrorKind, HeldFile, JobId, JobStorage, Source, Usage};
 use daemon_node::task::boxed;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -14,18 +14,18 @@ type Reply = oneshot::Sender<Result<(), ApiError>>;
 
 /// The subscribers, by their jobs' IDs.
 #[derive(Default)]
-pub struct CheckpointPauses(Mutex<HashMap<String, mpsc::Sender<Reply>>>);
+pub struct CheckpointPauses(Mutex<HashMap<JobId, mpsc::Sender<Reply>>>);
 
 /// Receives the pauses of one job until it is dropped.
 pub(crate) struct Subscription<'a> {
     pub receiver: mpsc::Receiver<Reply>,
     all: &'a CheckpointPauses,
-    job: String,
+    job: JobId,
 }
 
 impl CheckpointPauses {
     /// `None` if the job has a subscriber already.
-    pub(crate) fn subscribe(&self, job: &str) -> Option<Subscription<'_>> {
+    pub(crate) fn subscribe(&self, job: JobId) -> Option<Subscription<'_>> {
         let (sender, receiver) = mpsc::channel();
         match self.subscribers().entry(job.to_owned()) {
             Entry::Vacant(vacant) => vacant.insert(sender),
@@ -39,8 +39,8 @@ impl CheckpointPauses {
     /// # Errors
     /// If the volumes can't be saved.
     #[boxed]
-    pub async fn announce(&self, job: &str, storage: &JobStorage, files: &[HeldFile]) -> Result<(), ApiError> {
-        let Some(subscriber) = self.subscribers().get(job).cloned() else { return Ok(()) };
+    pub async fn announce(&self, job: JobId, storage: &JobStorage, files: &[HeldFile]) -> Result<(), ApiError> {
+        let Some(subscriber) = self.subscribers().get(&job).cloned() else { return Ok(()) };
         let is_in_volume = |file: &&HeldFile| {
             storage.mounts.iter().any(|it| {
                 matches!(it.source, Source::Volume(_) | Source::Alias(_)) && file.path.starts_with(&it.target)
@@ -59,7 +59,7 @@ impl CheckpointPauses {
         replied.await.unwrap_or_else(|_| Err(ApiError::new(ErrorKind::Conflict, "the copy of the volumes has failed")))
     }
 
-    fn subscribers(&self) -> MutexGuard<'_, HashMap<String, mpsc::Sender<Reply>>> {
+    fn subscribers(&self) -> MutexGuard<'_, HashMap<JobId, mpsc::Sender<Reply>>> {
         self.0.lock()
     }
 }

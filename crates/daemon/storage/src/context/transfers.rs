@@ -5,6 +5,7 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use api::JobId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, RwLock, watch};
 
@@ -64,10 +65,10 @@ impl Incoming {
 /// The transfers from this node.
 #[derive(Default)]
 pub struct Transfers {
-    planners: Mutex<HashMap<String, Outgoing>>,
+    planners: Mutex<HashMap<JobId, Outgoing>>,
     /// The IDs of jobs that have migrated away but whose stopped processes still hold their files, one entry per shim.
-    remains: Mutex<Vec<String>>,
-    standby_links: Mutex<HashMap<String, Weak<StandbyLink>>>,
+    remains: Mutex<Vec<JobId>>,
+    standby_links: Mutex<HashMap<JobId, Weak<StandbyLink>>>,
     gates: Mutex<HashMap<(String, String), Weak<Gate>>>,
     incoming: Mutex<Vec<Weak<Incoming>>>,
     /// The target and the bytes sent of each volume that moves without a job, by its ID.
@@ -77,8 +78,7 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    /// The planners.
-    pub(crate) fn planners(&self) -> MutexGuard<'_, HashMap<String, Outgoing>> {
+    pub(crate) fn planners(&self) -> MutexGuard<'_, HashMap<JobId, Outgoing>> {
         self.planners.lock()
     }
 
@@ -107,12 +107,12 @@ impl Transfers {
     }
 
     /// The link to a job's standby copy.
-    pub(crate) fn standby_link(&self, job: &str) -> Option<Arc<StandbyLink>> {
-        self.standby_links.lock().get(job)?.upgrade()
+    pub(crate) fn standby_link(&self, job: JobId) -> Option<Arc<StandbyLink>> {
+        self.standby_links.lock().get(&job)?.upgrade()
     }
 
     /// Registers a job's link for as long as it exists.
-    pub(crate) fn add_standby_link(&self, job: &str, link: &Arc<StandbyLink>) {
+    pub(crate) fn add_standby_link(&self, job: JobId, link: &Arc<StandbyLink>) {
         let mut links = self.standby_links.lock();
         links.retain(|_, link| link.strong_count() > 0);
         links.insert(job.to_owned(), Arc::downgrade(link));
@@ -131,24 +131,24 @@ impl Transfers {
     }
 
     /// Records that a job has left, until [`Transfers::remove_leftover`].
-    pub fn add_leftover(&self, job: &str) {
-        self.remains().push(job.to_owned());
+    pub fn add_leftover(&self, job: JobId) {
+        self.remains().push(job);
     }
 
     /// Records that the shim of a job that has left has exited.
-    pub fn remove_leftover(&self, job: &str) {
+    pub fn remove_leftover(&self, job: JobId) {
         let mut remains = self.remains();
-        if let Some(index) = remains.iter().position(|id| id == job) {
+        if let Some(index) = remains.iter().position(|id| *id == job) {
             remains.swap_remove(index);
         }
     }
 
     /// Whether an earlier migration of a job still uses its files on this node.
-    pub(crate) fn is_busy_with(&self, job: &str) -> bool {
-        self.planners().contains_key(job) || self.remains().iter().any(|id| id == job)
+    pub(crate) fn is_busy_with(&self, job: JobId) -> bool {
+        self.planners().contains_key(&job) || self.remains().contains(&job)
     }
 
-    fn remains(&self) -> MutexGuard<'_, Vec<String>> {
+    fn remains(&self) -> MutexGuard<'_, Vec<JobId>> {
         self.remains.lock()
     }
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use api::{ApiError, ErrorKind, JobStorage, NodeAddress, unix_ms};
+use api::{ApiError, ErrorKind, JobId, JobStorage, NodeAddress, unix_ms};
 use cluster_addr::VolumeRecord;
 use daemon_node::node::registry::LocalJob;
 use daemon_node::obstacles::{Participants, Reason};
@@ -41,7 +41,7 @@ const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LinkSpec {
     /// The job's ID and name.
-    pub id: String,
+    pub id: JobId,
     pub name: String,
     /// The name of its node.
     pub source: String,
@@ -119,7 +119,7 @@ impl StandbyLink {
     ) -> Result<StandbyLink, ApiError> {
         let volumes = spec.storage.volumes().map(|volume| volume.id.clone()).collect();
         let records = spec.storage.volumes().cloned().collect();
-        let request = request::Standby { id: spec.id.clone(), from: spec.source.clone(), volumes, records };
+        let request = request::Standby { id: spec.id, from: spec.source.clone(), volumes, records };
         let (stream, socket) = connection::open(peers, &spec.target, request).await?;
         let (mut transfer, is_closed) = (Transfer::new(stream, &node), Arc::<AtomicBool>::default());
         let closed = Arc::clone(&is_closed);

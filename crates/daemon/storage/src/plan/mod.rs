@@ -65,7 +65,7 @@ pub(crate) enum Stage {
 /// The job whose files are planned.
 #[derive(Debug, Clone)]
 pub struct Subject {
-    /// The job's full ID.
+    /// The ID of the job, or of a volume that is sent alone. It names the scratch directories.
     pub id: String,
     /// When the job was started.
     pub started: Time,
@@ -128,9 +128,13 @@ impl Planner {
     pub(crate) fn new(transfer: Transfer, node: &Arc<Storage>, job: Subject, mut storage: JobStorage) -> Planner {
         // A migration checks the numbers in its pause.
         storage.needs_root_devices = false;
-        let mut plan = FilePlan::default();
-        (plan.checker, plan.close_sockets) = (Checker::Daemons, storage.close_sockets.clone());
-        (plan.checks_identity, plan.allows_lock_gap) = (!job.ignores_identity, storage.allow_lock_gap);
+        let plan = FilePlan {
+            checker: Checker::Daemons,
+            close_sockets: storage.close_sockets.clone(),
+            checks_identity: !job.ignores_identity,
+            allows_lock_gap: storage.allow_lock_gap,
+            ..FilePlan::default()
+        };
         Planner {
             transfer,
             standby: None,

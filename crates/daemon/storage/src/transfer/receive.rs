@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind};
+use api::{ApiError, ErrorKind, JobId};
 use cluster_addr::VolumeRecord;
 use daemon_node::node::Node;
 use daemon_node::node::registry::Phase;
@@ -37,7 +37,7 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(600);
 pub async fn take(node: &Arc<StorageContext>, mut stream: PeerStream, arriving: Arriving) -> io::Result<()> {
     await_leftovers(node, &arriving).await;
     for volume in &arriving.volumes {
-        if let Err(error) = admit(node, volume, arriving.job.as_deref()).await {
+        if let Err(error) = admit(node, volume, arriving.job).await {
             return stream.refuse(error).await;
         }
     }
@@ -48,7 +48,7 @@ pub async fn take(node: &Arc<StorageContext>, mut stream: PeerStream, arriving: 
 
 /// Waits until nothing that earlier transfers have left stands in the way of a job's files.
 pub(crate) async fn await_leftovers(node: &Arc<StorageContext>, arriving: &Arriving) {
-    if let Some(job) = arriving.job.as_deref().filter(|_| arriving.needs_files_closed) {
+    if let Some(job) = arriving.job.filter(|_| arriving.needs_files_closed) {
         let deadline = Instant::now() + REMAINS_TIMEOUT;
         let is_leaving = || {
             node.jobs.get(job).is_some_and(|job| !matches!(job.status().phase, Phase::Home { .. } | Phase::Ended(_)))
@@ -100,7 +100,7 @@ pub(crate) async fn expect(node: &Arc<StorageContext>, volume: &VolumeRecord) ->
 }
 
 /// A transfer for a `job` may be a dry run, so the lineage is recorded only when that job arrives.
-async fn admit(node: &Arc<StorageContext>, volume: &VolumeRecord, job: Option<&str>) -> Result<(), ApiError> {
+async fn admit(node: &Arc<StorageContext>, volume: &VolumeRecord, job: Option<JobId>) -> Result<(), ApiError> {
     let (name, own) = (volume.name(), &node.name);
     match judge(node, volume, if job.is_some() { Scan::Never } else { Scan::UnlessCurrent }).await? {
         Ok(()) if job.is_some() => Ok(()),
@@ -140,7 +140,7 @@ pub(crate) async fn conclude(node: &Node, undecided: Option<Undecided>, arriving
 async fn has_stayed_at_source(node: &Node, arriving: &Arriving) -> bool {
     // Without a job the source's write to the store may still be under way, and a complete copy does no harm.
     let (Some(id), Ok(cluster)) = (&arriving.job, node.store.cluster()) else { return false };
-    if let Some(job) = node.jobs.get(id) {
+    if let Some(job) = node.jobs.get(*id) {
         let is_decided =
             |phase: &Phase| !matches!(phase, Phase::Starting | Phase::Receiving | Phase::Unstarted | Phase::Unclear);
         let status = job.wait(OUTCOME_TIMEOUT, is_decided).await;
@@ -148,6 +148,5 @@ async fn has_stayed_at_source(node: &Node, arriving: &Arriving) -> bool {
             return false;
         }
     }
-    let Ok(id) = id.parse() else { return false };
-    matches!(cluster.job(&id).await, Ok(Some(record)) if record.owner.node != node.name)
+    matches!(cluster.job(id).await, Ok(Some(record)) if record.owner.node != node.name)
 }

@@ -8,7 +8,7 @@ use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, HeldFile, JobStorage, NodeAddress, Obstacle};
+use api::{ApiError, ErrorKind, HeldFile, JobId, JobStorage, NodeAddress, Obstacle};
 use daemon_node::node::registry::LocalJob;
 use daemon_node::peer::protocol::Arriving;
 use daemon_node::peer::request;
@@ -29,7 +29,7 @@ pub struct FileTransfer {
     node: Arc<StorageContext>,
     planner: Shared,
     /// The job's ID, once its shim may request rounds.
-    registered: Option<String>,
+    registered: Option<JobId>,
     socket: Arc<TcpStream>,
     /// The link to the target, if that has the job's standby copy, and whether [`FileTransfer::take_standby`] was called.
     standby: Option<(Arc<StandbyLink>, bool)>,
@@ -49,10 +49,14 @@ impl FileTransfer {
         job: Subject,
         storage: JobStorage,
     ) -> Result<Result<FileTransfer, Obstacle>, ApiError> {
-        let _reopened = sender::reopen(node, &job.id, target).await?;
+        let id = arriving.job;
+        let _reopened = match id {
+            Some(id) => sender::reopen(node, id, target).await?,
+            None => None,
+        };
         let gate = node.transfers.gate(&job.id, &target.name).read_owned().await;
         let storage = crate::upkeep::resize::for_transfer(node, storage).await?;
-        let (features, has_job) = (node.peers.features(target.peer).await?, arriving.job.is_some());
+        let features = node.peers.features(target.peer).await?;
         let arriving = Arriving { volumes: storage.volumes().cloned().collect(), ..arriving };
         let (link, socket) = match connection::open(&node.peers, target, request::Storage(arriving)).await {
             Err(error) if error.kind == ErrorKind::Conflict => {
@@ -66,14 +70,14 @@ impl FileTransfer {
         if !features.has(Feature::VerifiedCopies) {
             transfer.assume_target_of_0_5();
         }
-        let status = node.jobs.get(&job.id).and_then(|job| job.standby().clone());
+        let status = id.and_then(|id| node.jobs.get(id)?.standby().clone());
         if status.is_some_and(|status| status.node.as_ref() == Some(&target.name)) {
             transfer.allow_repairs();
         }
-        if !has_job {
+        if id.is_none() {
             transfer.set_idle();
         }
-        let standby = node.transfers.standby_link(&job.id).filter(|link| link.leads_to(&target.name));
+        let standby = id.and_then(|id| node.transfers.standby_link(id)).filter(|link| link.leads_to(&target.name));
         let standby = standby.filter(|standby| storage.volumes().any(|volume| standby.has(volume)));
         let mut planner = Planner::new(transfer, &node.volumes, job, storage);
         planner.standby.clone_from(&standby);
@@ -117,11 +121,11 @@ impl FileTransfer {
     }
 
     /// Lets the shim of this job ask for rounds.
-    pub fn register(&mut self, job: &str) {
+    pub fn register(&mut self, job: JobId) {
         let standby = self.standby.as_ref().map(|(link, _)| Arc::clone(link));
         let outgoing = Outgoing { planner: Arc::clone(&self.planner), socket: Arc::clone(&self.socket), standby };
-        self.node.transfers.planners().insert(job.to_owned(), outgoing);
-        self.registered = Some(job.to_owned());
+        self.node.transfers.planners().insert(job, outgoing);
+        self.registered = Some(job);
     }
 
     /// Makes the target's copies the current ones.
@@ -166,7 +170,7 @@ impl Drop for FileTransfer {
 /// # Errors
 /// If a round fails.
 #[boxed]
-pub async fn catch_up(transfers: &Transfers, job: &str) -> Result<(Duration, u64), ApiError> {
+pub async fn catch_up(transfers: &Transfers, job: JobId) -> Result<(Duration, u64), ApiError> {
     with(&planner_of(transfers, job)?, Planner::catch_up).await?.map_err(ApiError::internal)
 }
 
@@ -175,7 +179,7 @@ pub async fn catch_up(transfers: &Transfers, job: &str) -> Result<(Duration, u64
 /// # Errors
 /// If the job has no transfer, as after a restart of the daemon.
 #[boxed]
-pub async fn finish(transfers: &Transfers, job: &str, late: Vec<HeldFile>) -> Result<Vec<Obstacle>, ApiError> {
+pub async fn finish(transfers: &Transfers, job: JobId, late: Vec<HeldFile>) -> Result<Vec<Obstacle>, ApiError> {
     with(&planner_of(transfers, job)?, |planner| planner.finish(late)).await
 }
 
@@ -184,7 +188,7 @@ pub async fn finish(transfers: &Transfers, job: &str, late: Vec<HeldFile>) -> Re
 /// # Errors
 /// [`ErrorKind::Conflict`] for lasting obstacles.
 #[boxed]
-pub async fn last_round(transfers: &Transfers, job: &str) -> Result<(), ApiError> {
+pub async fn last_round(transfers: &Transfers, job: JobId) -> Result<(), ApiError> {
     let obstacles = with(&planner_of(transfers, job)?, Planner::last_round).await?;
     let kind = if api::are_transient(&obstacles) { ErrorKind::Unavailable } else { ErrorKind::Conflict };
     match obstacles.first() {
@@ -197,16 +201,16 @@ pub async fn last_round(transfers: &Transfers, job: &str) -> Result<(), ApiError
 ///
 /// # Errors
 /// If the job has no transfer.
-pub fn carried_bytes(transfers: &Transfers, job: &str) -> Result<u64, ApiError> {
+pub fn carried_bytes(transfers: &Transfers, job: JobId) -> Result<u64, ApiError> {
     let planners = transfers.planners();
-    let Outgoing { socket, standby, .. } = planners.get(job).ok_or_else(ended)?;
+    let Outgoing { socket, standby, .. } = planners.get(&job).ok_or_else(ended)?;
     let sockets = standby.iter().map(|link| link.socket()).chain([&**socket]);
     let states = sockets.filter_map(|socket| sys::socket::tcp::sender_info(socket.as_fd()).ok());
     Ok(states.map(|info| info.bytes_acked + info.bytes_received).sum())
 }
 
-fn planner_of(transfers: &Transfers, job: &str) -> Result<Shared, ApiError> {
-    transfers.planners().get(job).map(|outgoing| Arc::clone(&outgoing.planner)).ok_or_else(ended)
+fn planner_of(transfers: &Transfers, job: JobId) -> Result<Shared, ApiError> {
+    transfers.planners().get(&job).map(|outgoing| Arc::clone(&outgoing.planner)).ok_or_else(ended)
 }
 
 async fn with<T: Send + 'static>(

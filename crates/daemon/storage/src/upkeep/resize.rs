@@ -61,12 +61,12 @@ pub async fn here(node: &Arc<StorageContext>, id: &str, size_bytes: u64) -> Resu
         .map_err(|error| error.hint(REPEAT))?;
     let volume = current(node, id).await?.record;
     // A migration plans with the old size before it takes the lock.
-    if volume.job.as_ref().and_then(|job| node.jobs.get(job.as_str())?.destination()).is_some() {
+    if volume.job.and_then(|job| node.jobs.get(job)?.destination()).is_some() {
         return Err(ApiError::new(ErrorKind::Conflict, "its job is migrating").hint(REPEAT));
     }
     let grown = blocking(node, move |node| Ok(grow(node, volume, size_bytes))).await??;
     // The next link to the standby copy has the new size.
-    if let Some(link) = grown.job.as_ref().and_then(|job| node.transfers.standby_link(job.as_str())) {
+    if let Some(link) = grown.job.and_then(|job| node.transfers.standby_link(job)) {
         link.close();
     }
     // A job may have taken the volume meanwhile.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use api::{ApiError, Event, unix_ms};
-use cluster_addr::{StoredVolume, VolumeKind, VolumeRecord};
+use cluster_addr::{JobId, StoredVolume, VolumeKind, VolumeRecord};
 use daemon_node::ids;
 use daemon_node::node::registry::LocalJob;
 use daemon_node::store::manifests::Records;
@@ -66,12 +66,12 @@ pub async fn set_aside(node: Arc<StorageContext>, job: Arc<LocalJob>) {
 pub async fn set_aside_all(node: &Arc<StorageContext>, volumes: &[String]) -> Result<Vec<String>, ApiError> {
     let (run, mut names) = (ids::new_job().map_err(ApiError::internal)?, Vec::new());
     for id in volumes {
-        names.extend(set_aside_one(node, id, run.as_str()).await?);
+        names.extend(set_aside_one(node, id, run).await?);
     }
     Ok(names)
 }
 
-async fn set_aside_one(node: &Arc<StorageContext>, id: &str, run: &str) -> Result<Option<String>, ApiError> {
+async fn set_aside_one(node: &Arc<StorageContext>, id: &str, run: JobId) -> Result<Option<String>, ApiError> {
     // A restored store may not know the replacement's copy yet.
     registration::require_complete(node).await?;
     leaving::settle(node).await;
@@ -80,9 +80,9 @@ async fn set_aside_one(node: &Arc<StorageContext>, id: &str, run: &str) -> Resul
     let _lock = blocking(node, move |node| node.volumes.lock_beside_writers(&locked)).await?;
     let all = records::list(&node.store).await?;
     let Some(volume) = all.iter().map(|stored| &stored.record).find(|volume| volume.id == id) else { return Ok(None) };
-    let (own, kept) = (volume.clone(), kept_as(&node.name, run, volume, &all));
+    let (own, kept) = (volume.clone(), kept_as(&node.name, run.as_str(), volume, &all));
     if volume.is_current_on(&node.name)
-        || volume.job.as_ref().is_some_and(|user| user.as_str() == run)
+        || volume.job == Some(run)
         || all.iter().any(|stored| stored.record.id == kept.id)
     {
         return Ok(None);
@@ -92,7 +92,7 @@ async fn set_aside_one(node: &Arc<StorageContext>, id: &str, run: &str) -> Resul
         Ok(node.volumes.path(&copies::location(&kept))?.exists()
             || own_copy::examine(node, &own, Scan::UnlessCurrent)?.is_some_and(|copy| copy.is_superseded(&record)))
     });
-    if is_due.await? { keep(node, volume, run).await.map(Some) } else { Ok(None) }
+    if is_due.await? { keep(node, volume, run.as_str()).await.map(Some) } else { Ok(None) }
 }
 
 /// Sets this node's copy aside under the ID of a run, and returns its new name. The caller has the volume's lock.
@@ -120,8 +120,8 @@ pub(crate) async fn keep(node: &Arc<StorageContext>, volume: &VolumeRecord, run:
         return Err(error);
     }
     tracing::warn!(volume = volume.name(), kept = kept.name(), "set aside the data of a superseded run");
-    let job = match node.jobs.get(run) {
-        Some(job) => Some((job.file.spec.name.clone(), run.to_owned())),
+    let job = match run.parse().ok().and_then(|id| node.jobs.get(id)) {
+        Some(job) => Some((job.file.spec.name.clone(), run.to_string())),
         None => user_of(node, volume).await,
     };
     if let Some((name, id)) = job {

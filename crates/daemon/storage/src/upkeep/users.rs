@@ -29,7 +29,7 @@ pub struct User {
 
 impl User {
     pub fn has(&self, volume: &VolumeRecord) -> bool {
-        let is_last = volume.job.as_ref().is_some_and(|job| job.as_str() == self.job.id);
+        let is_last = volume.job == Some(self.job.id);
         // The manifest of a job that has just been restored
         // still lists the volumes that the checkpoint's have replaced.
         let current = self.records.as_ref().filter(|records| !records.awaits_manifest());
@@ -58,10 +58,14 @@ impl Users {
         let is_absent = |name: &String| absent.contains(name);
         let (entries, silent) = locate::query_all_nodes(node).await;
         for entry in entries {
-            if is_absent(&entry.node) && jobs.iter().all(|user| user.job.id != entry.id) {
+            if is_absent(&entry.node) && jobs.iter().all(|user| user.job.id != entry.id.job) {
                 let (is_stopped, view) = (entry.stopped, entry);
-                let job =
-                    Located { ended: view.state == JobState::Exited, id: view.id, name: view.name, node: view.node };
+                let job = Located {
+                    ended: view.state == JobState::Exited,
+                    id: view.id.job,
+                    name: view.name,
+                    node: view.node,
+                };
                 jobs.push(User { job, is_stopped, records: None });
             }
         }
@@ -75,7 +79,7 @@ impl Users {
 
 fn of_records(records: Records) -> Option<User> {
     let (record, ended) = (records.job()?, records.claim.is_none());
-    let job = Located { id: record.id.to_string(), name: record.name.clone(), node: record.owner.node.clone(), ended };
+    let job = Located { id: record.id, name: record.name.clone(), node: record.owner.node.clone(), ended };
     let is_stopped = records.manifest().is_some_and(|manifest| manifest.version.intent == Intent::Stop);
     Some(User { job, is_stopped, records: Some(records) })
 }

@@ -54,7 +54,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Describes the locks of a running job, for a dry run.
 pub fn survey(job: &JobFile, locks: &[FileLock]) -> Vec<LockedFile> {
-    let outsiders = Outsiders::of_job(&job.spec.id);
+    let outsiders = Outsiders::of_job(job.spec.id.as_str());
     let mut files = by_file(locks);
     let local = files.iter().filter(|file| file.is_local && file.mode > LockMode::Shared);
     let holders = lasting(outsiders.holders(&local.filter_map(|file| file.inode).collect()));
@@ -90,7 +90,8 @@ pub struct Handover {
 
 impl Handover {
     pub fn new(plan: FilePlan, job: &JobFile, target: &str) -> Handover {
-        let (source, target, outsiders) = (job.node.name.clone(), target.to_owned(), Outsiders::of_job(&job.spec.id));
+        let (source, target, outsiders) =
+            (job.node.name.clone(), target.to_owned(), Outsiders::of_job(job.spec.id.as_str()));
         let job = job.spec.name.clone();
         Handover { plan, job, source, target, outsiders, gate: None, private: BTreeSet::new(), is_paused: false }
     }

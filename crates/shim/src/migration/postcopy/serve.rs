@@ -80,7 +80,7 @@ impl PageServer {
                 continue;
             }
             looked_up = Instant::now();
-            if let Ok(owner) = daemon::owner(&shared.file.control, &shared.file.spec.id)
+            if let Ok(owner) = daemon::owner(&shared.file.control, shared.file.spec.id)
                 && owner.is_none_or(|owner| owner.epoch > epoch || owner.epoch == epoch && owner.node != target)
             {
                 return None;

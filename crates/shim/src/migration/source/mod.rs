@@ -146,7 +146,7 @@ impl Driver {
             return Err((Box::new(job), MigrationEvent::Done(MigrationOutcome::refused(vec![obstacle]))));
         }
         let claim = Claim {
-            job: job.shared.file.spec.id.clone(),
+            job: job.shared.file.spec.id.to_string(),
             epoch,
             source: job.shared.file.node.name.clone(),
             target: target.name.clone(),

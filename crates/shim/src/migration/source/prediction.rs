@@ -176,8 +176,11 @@ impl Workload {
     fn simulate(&self, path: Path, limits: MigrationLimits) -> Prediction {
         let link_rate = path.bytes_per_second.unwrap_or(u64::MAX).max(1);
         let rate = link_rate.min(limits.bandwidth.unwrap_or(u64::MAX)).max(1);
-        let mut prediction = Prediction::default();
-        (prediction.dirty_bytes_per_second, prediction.link_bytes_per_second) = (self.memory.initial_rate as u64, rate);
+        let mut prediction = Prediction {
+            dirty_bytes_per_second: self.memory.initial_rate as u64,
+            link_bytes_per_second: rate,
+            ..Prediction::default()
+        };
         let mut convergence = Convergence::new(limits);
         let mut memory = self.memory;
         let tracked = memory.total.saturating_sub(self.untracked);
@@ -356,8 +359,11 @@ mod tests {
 
     #[test]
     fn a_job_is_not_paused_if_that_would_exceed_the_limit() {
-        let mut limits = MigrationLimits::default();
-        (limits.max_downtime, limits.throttle) = (Some(Duration::from_millis(100)), false);
+        let limits = MigrationLimits {
+            max_downtime: Some(Duration::from_millis(100)),
+            throttle: false,
+            ..MigrationLimits::default()
+        };
         let second = Duration::from_secs(1);
         let round = Round { sent: GIGABIT, duration: second, sending: second, dirty: GIGABIT, ..Round::default() };
         let mut convergence = Convergence::new(limits);

@@ -94,8 +94,7 @@ fn bad_configs() {
 
 #[test]
 fn layers_beyond_the_limits() {
-    let mut limits = Limits::default();
-    (limits.layer_bytes, limits.layer_entries) = (2 << 20, 3);
+    let limits = Limits { layer_bytes: 2 << 20, layer_entries: 3 };
     let fixture = Fixture::with_limits(limits);
     let large = Layer::new().file("large", vec![0; 3 << 20]);
     assert_invalid(&fixture, &over_base(large.clone(), Compression::None), "larger than the limit of 2097152 bytes");

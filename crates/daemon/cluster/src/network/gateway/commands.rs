@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{
-    ApiError, ErrorKind, GatewayConnections, GatewayId, JobNetwork, NetworkRules, NodeAddress, PublishedPort,
+    ApiError, ErrorKind, GatewayConnections, GatewayId, JobId, JobNetwork, NetworkRules, NodeAddress, PublishedPort,
     ShimRequest,
 };
 use cluster_addr::JobRecord;
@@ -61,7 +61,7 @@ pub async fn connections(node: &Arc<NetworkContext>, name: &str) -> Vec<GatewayC
 
 /// Adds a job's rules and its connections through gateways to the details of `migd inspect`.
 #[boxed]
-pub async fn add_details(node: &Node, job: &str, detail: &mut Value) {
+pub async fn add_details(node: &Node, job: JobId, detail: &mut Value) {
     let (Some(record), Some(detail)) = (node.job_cache.get(job), detail.as_object_mut()) else { return };
     let Some(network) = network_of(node, &record).await else { return };
     let gateways = named(node, &record, &network).into_iter().map(|through| serde_json::json!(through));
@@ -79,11 +79,11 @@ pub async fn add_details(node: &Node, job: &str, detail: &mut Value) {
 /// Asks the shim that has the job's sockets. `None` if it doesn't respond.
 async fn network_of(node: &Node, job: &JobRecord) -> Option<JobNetwork> {
     if job.address_node() == node.name {
-        let job = locate::local(&node.jobs, job.id.as_str()).ok()?;
+        let job = locate::local(&node.jobs, job.id).ok()?;
         return tokio::time::timeout(SHIM_TIMEOUT, job.shim().network()).await.ok()?.ok();
     }
     let peer = node.members.get(job.address_node())?.peer;
-    let request = request::Ask { id: job.id.to_string(), question: serde_json::json!(ShimRequest::Network) };
+    let request = request::Ask { id: job.id, question: serde_json::json!(ShimRequest::Network) };
     serde_json::from_value(node.peers.request_within(peer, request, RESPONSE_TIMEOUT).await.ok()?).ok()
 }
 

@@ -47,7 +47,7 @@ const ROUTE_TIMEOUT: Duration = Duration::from_secs(3);
 pub async fn sync(node: &Arc<NetworkContext>) -> Result<GatewayHealth, ApiError> {
     node.store.cluster()?;
     let mut proxies = node.gateways.proxies.lock().await;
-    let exists = |job: &JobId| node.job_cache.get(job.as_str()).is_some();
+    let exists = |job: &JobId| node.job_cache.get(*job).is_some();
     let read = records::read(&*node.store.client(), exists).await;
     let (mut settings, jobs_revision) = read.map_err(|error| node.store.report_error(error.into()))?;
     let former = node.gateways.settings().unwrap_or_default().ports;
@@ -133,26 +133,26 @@ pub async fn watch(node: Arc<NetworkContext>) -> ! {
 }
 
 /// Asks the shims of new local jobs for their rules. Returns whether one of them has published ports.
-async fn learn_rules(node: &Node, rules: &mut HashMap<String, NetworkRules>) -> bool {
-    rules.retain(|id, _| node.jobs.get(id).is_some_and(|job| !matches!(job.status().phase, Phase::Ended(_))));
+async fn learn_rules(node: &Node, rules: &mut HashMap<JobId, NetworkRules>) -> bool {
+    rules.retain(|id, _| node.jobs.get(*id).is_some_and(|job| !matches!(job.status().phase, Phase::Ended(_))));
     let mut has_ports = false;
     for job in node.jobs.all() {
         if job.status().phase == Phase::Running
-            && !rules.contains_key(job.id())
+            && !rules.contains_key(&job.id())
             && let Ok(network) = job.shim().network().await
         {
             let found = network.rules;
             has_ports |= !found.publish.is_empty();
-            rules.insert(job.id().to_owned(), found);
+            rules.insert(job.id(), found);
         }
     }
     has_ports
 }
 
 /// Claims the ports of local jobs that the store lacks, as after a restore of the job or of the store.
-async fn reclaim(node: &Arc<NetworkContext>, rules: &HashMap<String, NetworkRules>) -> Result<(), ApiError> {
+async fn reclaim(node: &Arc<NetworkContext>, rules: &HashMap<JobId, NetworkRules>) -> Result<(), ApiError> {
     let published = rules.iter().filter(|(_, rules)| !rules.publish.is_empty());
-    let jobs: Vec<_> = published.filter_map(|(id, rules)| Some((node.job_cache.get(id)?, rules))).collect();
+    let jobs: Vec<_> = published.filter_map(|(id, rules)| Some((node.job_cache.get(*id)?, rules))).collect();
     let mut conflicts = BTreeMap::new();
     if !jobs.is_empty() {
         let (store, failed) = (node.store.client(), |error: _| node.store.report_error(Into::into(error)));

@@ -105,7 +105,7 @@ pub(crate) async fn claim(
                 }
             }
             let (addresses, allow) = (job.addresses().collect(), rules.allow.clone());
-            let record = PortRecord { job: job.id.clone(), name: job.name.clone(), addresses, port: *port, allow };
+            let record = PortRecord { job: job.id, name: job.name.clone(), addresses, port: *port, allow };
             let unchanged = found.map_or(Expect::Absent, |found| Expect::Revision(found.revision));
             transaction = transaction.expect(&key, unchanged).put(key, encode(&record));
         }

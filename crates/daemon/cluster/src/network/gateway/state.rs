@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use api::NodeAddress;
+use api::{JobId, NodeAddress};
 use daemon_node::machine::gateway::GatewayNeeds;
 use daemon_node::peer::protocol::PortRecord;
 use parking_lot::{Mutex, MutexGuard};
@@ -57,8 +57,8 @@ impl Gateways {
     }
 
     /// Releases the ports of a job whose record was removed.
-    pub(crate) fn note_released(&self, job: &str) {
-        if self.settings().is_some_and(|known| known.ports.values().any(|record| record.job.as_str() == job)) {
+    pub(crate) fn note_released(&self, job: JobId) {
+        if self.settings().is_some_and(|known| known.ports.values().any(|record| record.job == job)) {
             self.outdated.notify_one();
         }
     }

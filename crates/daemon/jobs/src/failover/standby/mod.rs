@@ -115,11 +115,8 @@ impl Keeper {
         let (mut is_pausable, mut binds_due) = (true, Instant::now());
         loop {
             if binds_due <= Instant::now() && job.storage().binds().next().is_some() {
-                let request = request::KeepBinds {
-                    id: job.id().to_owned(),
-                    storage: Box::new(job.storage()),
-                    from: node.name.clone(),
-                };
+                let request =
+                    request::KeepBinds { id: job.id(), storage: Box::new(job.storage()), from: node.name.clone() };
                 node.peers.request_without_timeout(target.peer, request).await?;
                 binds_due = Instant::now() + BINDS_INTERVAL;
             }

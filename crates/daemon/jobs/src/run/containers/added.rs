@@ -41,9 +41,11 @@ pub async fn add(node: &Arc<JobContext>, job: &LocalJob, mut own: JobDefinition)
     let name = admit(node, &job, &definition, &mut own).map_err(failed)?;
     let hostname = definition.hostname().unwrap_or(&job.file.spec.name);
     let derived = definition::derive_added(node, &mut own, hostname).await.map_err(failed)?;
-    let mut wanted = StorageRequest::default();
-    (wanted.mounts, wanted.client_directories) =
-        (std::mem::take(&mut own.storage.mounts), std::mem::take(&mut own.storage.client_directories));
+    let mut wanted = StorageRequest {
+        mounts: std::mem::take(&mut own.storage.mounts),
+        client_directories: std::mem::take(&mut own.storage.client_directories),
+        ..StorageRequest::default()
+    };
     wanted.mounts.iter_mut().for_each(|mount| mount.target = join_path(&name, &mount.target));
     wanted.added_images.extend(own.storage.image.clone().map(|image| (name.clone(), image)));
     let recovery = Recovery { allow_stale_ms: own.storage.allow_stale_ms, ..Default::default() };

@@ -145,7 +145,7 @@ async fn admit(
     match own {
         Some(own) if own.name == *name => return Ok(None),
         // The claim was restored under another name after another job had taken over.
-        Some(_) => node.jobs.notify(id.as_str(), lifecycle::Event::Disowned),
+        Some(_) => node.jobs.notify(*id, lifecycle::Event::Disowned),
         None => locate::await_name(node, name, id).await,
     }
     let explain = |error| node.store.report_error(error);
@@ -212,8 +212,7 @@ async fn take_addresses(
         former.reservation =
             held_addresses::reservation_of(&node.store, former, &wanted).await.map_err(Failure::Other)?;
     }
-    let job =
-        NewJob { id: description.id.clone(), name: description.name.clone(), command, started_ms: unix_ms(), wanted };
+    let job = NewJob { id: description.id, name: description.name.clone(), command, started_ms: unix_ms(), wanted };
     let restart = RestartSpec { with: None, of: former.map(|job| LostJob { job, since_ms: 0 }) };
     let mut attempts = 0;
     loop {
@@ -244,11 +243,11 @@ async fn describe_run(
     let RunRequest { argv, mut env, cwd, isolation, .. } = definition.request.clone();
     let (cpu_baseline, user) = (node.cpu_baseline, user_of(step));
     cpu_baseline.iter().for_each(|baseline| baseline.add_to(&mut env));
-    let (id, name) = (claim.id.to_string(), step.description.name.clone());
+    let (id, name) = (claim.id, step.description.name.clone());
     let spec = JobSpec { id, name, argv, env, cwd, created_ms: unix_ms(), cpu_baseline, user, isolation };
     let mut mounts = shim::prepare_mounts(node, storage).await?;
     mounts::hide(&mut mounts, &node.paths.volumes(), stale).map_err(ApiError::internal)?;
-    let description = Description::of(shim::job_file(node, spec, claim)?, Some(definition), mounts.file.clone())?;
+    let description = Description::of(shim::job_file(node, spec, claim)?, Some(definition), mounts.file.clone());
     Ok((Description { last_exit: step.exit.as_ref().map(|ended| ended.exit), ..description }, mounts))
 }
 

@@ -46,7 +46,7 @@ impl Driver {
             handle: handle.clone(),
             paths: node.paths.job(id.as_str()),
             saved: None,
-            records: records::Writer::new(id.clone()),
+            records: records::Writer::new(*id),
             ready: None,
         };
         let (waiting, clock) = (HashMap::new(), (Instant::now(), unix_ms()));
@@ -89,7 +89,7 @@ impl Driver {
     fn register(&self) -> Result<(), ApiError> {
         let (node, description) = (&self.effects.node, self.inbox.machine.definition());
         let message = || format!("job {} is on node {} already", description.label(), node.name);
-        let is_new = node.jobs.insert(description.id.as_str(), self.handle());
+        let is_new = node.jobs.insert(description.id, self.handle());
         if is_new { Ok(()) } else { Err(ApiError::new(ErrorKind::Conflict, message())) }
     }
 
@@ -107,7 +107,7 @@ impl Driver {
         loop {
             let effect = inbox.machine.poll_effect(inbox.now_ms());
             if inbox.machine.is_closed() {
-                node.jobs.remove(inbox.machine.definition().id.as_str());
+                node.jobs.remove(inbox.machine.definition().id);
                 // A claim may be left: one that has timed out and arrived after all, or one from a backup.
                 if inbox.machine.is_new()
                     || effects.records.seen_from(&node.name).restore > inbox.machine.state().restore
@@ -256,16 +256,16 @@ impl Effects {
                 let claim::Ready { mounts, admission: _admission } = ready.unwrap_or_default();
                 shim::start(&node, &self.handle, mounts, Some(cause)).await.map(drop)
             }
-            Effect::Signal(signal) => shim::signal(&node.jobs, id.as_str(), signal).await,
+            Effect::Signal(signal) => shim::signal(&node.jobs, *id, signal).await,
             Effect::CutOff => {
-                if let Some(job) = node.jobs.get(id.as_str()) {
+                if let Some(job) = node.jobs.get(*id) {
                     reassigned_addresses::cut_off(&job, "the job was replaced or removed").await;
                 }
                 Ok(())
             }
             Effect::DeleteVolumes => own_volumes::remove(&node.storage, id, &self.records.own_volumes(step)).await,
             Effect::DeleteDirectory => self.on_disk(step, files::delete_directory).await.map(|()| {
-                node.jobs.set_run(id.as_str(), None);
+                node.jobs.set_run(*id, None);
                 node.storage.transfers.job_removed.notify_one();
             }),
         };

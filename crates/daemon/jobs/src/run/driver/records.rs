@@ -195,7 +195,7 @@ impl Writer {
         (self.records.manifest, self.records.lost) = (Some(Read::written(manifest(&job))), None);
         if is_release || is_claimed && self.records.claim() != Some(&job) {
             self.records.claim = is_claimed.then(|| Read::written(job.clone()));
-            node.job_cache.update(id.as_str(), self.records.claim().cloned());
+            node.job_cache.update(*id, self.records.claim().cloned());
         }
         Ok(job)
     }
@@ -209,7 +209,7 @@ impl Writer {
         version: Version,
     ) -> Result<StoreView, Failure> {
         let description = &step.description;
-        let running = node.jobs.get(job.id.as_str()).filter(|_| step.exit.is_none());
+        let running = node.jobs.get(job.id).filter(|_| step.exit.is_none());
         let storage = &description.storage.storage;
         let reclaim = Reclaim { is_running: running.is_some(), is_after_restore: self.restore() != step.state.restore };
         if !reclaim.is_running

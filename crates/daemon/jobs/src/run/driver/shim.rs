@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use api::{ApiError, EnvironmentFile, ErrorKind, JobFile, JobSpec, JobStorage, NetworkRules};
+use api::{ApiError, EnvironmentFile, ErrorKind, JobFile, JobId, JobSpec, JobStorage, NetworkRules};
 use cluster_addr::JobRecord;
 use daemon_cluster::network::reconcile;
 use daemon_node::node::files::{self, ignore_missing};
@@ -124,7 +124,7 @@ pub async fn start(
 ///
 /// # Errors
 /// If the shim doesn't respond.
-pub(super) async fn signal(jobs: &Registry, id: &str, signal: Signal) -> Result<(), ApiError> {
+pub(super) async fn signal(jobs: &Registry, id: JobId, signal: Signal) -> Result<(), ApiError> {
     let job = locate::local(jobs, id)?;
     let (signal, may_leave_orphans) = match signal {
         Signal::Stop(signal) => (signal, has_main_process(&job).await),

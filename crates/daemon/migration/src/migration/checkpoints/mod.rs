@@ -22,7 +22,7 @@ use api::{
 use balance::placement::Demand;
 use cluster_addr::cluster::RestoreOutcome;
 use cluster_addr::records::IN_FILE;
-use cluster_addr::{JobRecord, Owner};
+use cluster_addr::{JobId, JobRecord, Owner};
 use daemon_cluster::placement::search::{self, Choice, Search};
 use daemon_jobs::run::launch;
 use daemon_node::node::Node;
@@ -51,7 +51,6 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A checkpoint that has begun.
 pub struct Begun {
-    /// The job's record.
     pub record: JobRecord,
     /// The connection to the job's shim; `None` if the checkpoint has already ended.
     pub link: Option<ClientLink>,
@@ -68,15 +67,14 @@ pub async fn begin(node: &Arc<MigrationContext>, job: &Located) -> Result<Begun,
     if job.ended {
         return Err(source::has_ended(&job.label()));
     }
-    let record =
-        node.store.cluster()?.job(&source::parse(&job.id)?).await.map_err(|error| node.store.report_error(error))?;
-    let record = record.ok_or_else(|| locate::not_found(&job.id))?;
+    let record = node.store.cluster()?.job(&job.id).await.map_err(|error| node.store.report_error(error))?;
+    let record = record.ok_or_else(|| locate::not_found(job.id.as_str()))?;
     let (ticket, mut arrival) = node.waiting_clients().expect()?;
     let mut events = if job.node == node.name {
         let to = Destination::File { at: node.address(), ticket };
-        source::depart(node, &locate::local(&node.jobs, &job.id)?, to).await?
+        source::depart(node, &locate::local(&node.jobs, job.id)?, to).await?
     } else {
-        let request = request::Checkpoint { id: job.id.clone(), to: node.address(), ticket };
+        let request = request::Checkpoint { id: job.id, to: node.address(), ticket };
         super::links::forward::request(&node.members, &node.peers, job, request).await?
     };
     let (sender, receiver) = mpsc::unbounded_channel();
@@ -116,7 +114,7 @@ pub async fn restore(
         return Err(ApiError::new(ErrorKind::Conflict, message)
             .hint("restore it on a node of its own cluster, where its address is reserved"));
     }
-    if spec.id != record.id.as_str() {
+    if spec.id != record.id {
         return Err(ApiError::new(ErrorKind::Invalid, "the checkpoint file has records of two different jobs"));
     }
     let definition = match snapshot.definition.take() {
@@ -165,7 +163,7 @@ pub async fn restore(
     match offered.await {
         Ok(link) => Ok((RestoreBegun { record, node: target.name, is_new, key: None }, link)),
         Err(error) => {
-            if is_new && let Err(error) = release(&node.store, &node.job_cache, record.id.as_str()).await {
+            if is_new && let Err(error) = release(&node.store, &node.job_cache, record.id).await {
                 tracing::warn!(job = %record.id, %error, "the job stays listed as checkpointed");
             }
             Err(error)
@@ -206,10 +204,7 @@ async fn prepare_files(
         return Ok(JobStorage::default());
     }
     Ok(peers
-        .request_without_timeout(
-            target.peer,
-            request::PrepareRestore { id: record.id.clone(), snapshot, allow_stale_ms },
-        )
+        .request_without_timeout(target.peer, request::PrepareRestore { id: record.id, snapshot, allow_stale_ms })
         .await?)
 }
 
@@ -231,8 +226,8 @@ pub async fn take_snapshot(node: &Arc<MigrationContext>, job: &LocalJob, files: 
 /// # Errors
 /// If the job's node doesn't respond, or the job has volumes that weren't recorded.
 #[boxed]
-pub async fn snapshot_of(node: &Arc<Node>, id: &str) -> Result<Option<StorageSnapshot>, ApiError> {
-    let found = locate::find(node, id).await?;
+pub async fn snapshot_of(node: &Arc<Node>, id: JobId) -> Result<Option<StorageSnapshot>, ApiError> {
+    let found = locate::find(node, id.as_str()).await?;
     if found.node == node.name {
         return snapshot_here(&node.jobs, &node.name, id);
     }
@@ -244,7 +239,7 @@ pub async fn snapshot_of(node: &Arc<Node>, id: &str) -> Result<Option<StorageSna
 ///
 /// # Errors
 /// As [`snapshot_of`].
-pub fn snapshot_here(jobs: &Registry, node_name: &str, id: &str) -> Result<Option<StorageSnapshot>, ApiError> {
+pub fn snapshot_here(jobs: &Registry, node_name: &str, id: JobId) -> Result<Option<StorageSnapshot>, ApiError> {
     let job = locate::local(jobs, id)?;
     let snapshot = job.snapshot().clone();
     if snapshot.is_none() && !job.storage().mounts.is_empty() {
@@ -298,7 +293,7 @@ async fn ensure_record(node: &Arc<Node>, filed: &JobRecord) -> Result<(JobRecord
                 return Ok((record, true));
             }
             // Since the jobs were listed, another job took the name or another restore took the job.
-            RestoreOutcome::Recorded(record) => release(&node.store, &node.job_cache, record.id.as_str()).await?,
+            RestoreOutcome::Recorded(record) => release(&node.store, &node.job_cache, record.id).await?,
             RestoreOutcome::Known(_) => {}
             RestoreOutcome::Taken { address, job } => {
                 let message =
@@ -323,8 +318,8 @@ async fn next_epoch(store: &Store, filed: &JobRecord) -> Result<u64, ApiError> {
 /// # Errors
 /// [`ErrorKind::Conflict`] if the job is not checkpointed.
 #[boxed]
-pub async fn release(store: &Store, job_cache: &JobCache, id: &str) -> Result<(), ApiError> {
-    let record = store.cluster()?.job(&source::parse(id)?).await.map_err(|error| store.report_error(error))?;
+pub async fn release(store: &Store, job_cache: &JobCache, id: JobId) -> Result<(), ApiError> {
+    let record = store.cluster()?.job(&id).await.map_err(|error| store.report_error(error))?;
     match record {
         Some(record) if record.is_in_file() => {
             store.cluster()?.release(&record).await.map_err(|error| store.report_error(error))?;

@@ -74,9 +74,13 @@ pub async fn dry_run(
     match Box::pin(async { targets?.plan(&Vec::new()).await }).await {
         Ok(target) => prediction::dry_run(node, job, &target, options).await,
         Err(found) => {
-            let mut report = MigrationCheck::default();
-            (report.job, report.from, report.to) = (job.name.clone(), job.node.clone(), to.to_owned());
-            report.obstacles = or_no_target(found);
+            let report = MigrationCheck {
+                job: job.name.clone(),
+                from: job.node.clone(),
+                to: to.to_owned(),
+                obstacles: or_no_target(found),
+                ..MigrationCheck::default()
+            };
             Ok(report)
         }
     }
@@ -109,7 +113,7 @@ pub async fn inspect(node: &Arc<MigrationContext>, selector: &str) -> Result<Job
     let mut inspection = query::inspect_located(&node.lifecycle, &found).await?;
     let applicant = targets::applicant(&inspection);
     if let Some(detail) = &mut inspection.detail {
-        gateway::commands::add_details(node, &found.id, detail).await;
+        gateway::commands::add_details(node, found.id, detail).await;
     }
     let is_free = |detail: &&mut Value| detail["stay_reasons"].as_array().is_some_and(Vec::is_empty);
     if let Some(detail) = inspection.detail.as_mut().filter(is_free) {

@@ -41,7 +41,7 @@ async fn renew(
     job: &Located,
     options: &MigrationOptions,
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
-    let local = locate::local(&node.jobs, &job.id)?;
+    let local = locate::local(&node.jobs, job.id)?;
     if let Some(engine) = options.tcp.filter(|engine| *engine != local.tcp_engine()) {
         let message = format!("job {} must leave node {} to switch its TCP engine", job.label(), node.name);
         return Err(

@@ -89,7 +89,7 @@ async fn list(node: &Arc<Node>, from: &str) -> Result<Vec<Item>, ApiError> {
         if user.is_stopped || !own.is_empty() {
             let preferred = own.iter().map(|volume| volume.node.clone()).collect();
             let volumes = own.into_iter().filter(is_left).cloned().collect();
-            items.push(Item { id: user.job.id.clone(), job: Some(user.job.clone()), volumes, preferred });
+            items.push(Item { id: user.job.id.to_string(), job: Some(user.job.clone()), volumes, preferred });
         }
     }
     for volume in volumes.iter().filter(is_left) {
@@ -144,7 +144,7 @@ async fn transfer(node: &Arc<MigrationContext>, item: &Item, target: &str) -> Re
         }
     }
     match &item.job {
-        Some(job) => relocate::between(node, &job.id, &job.node, target).await,
+        Some(job) => relocate::between(node, job.id, &job.node, target).await,
         None => Ok(()),
     }
 }

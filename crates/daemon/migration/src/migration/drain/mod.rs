@@ -20,7 +20,7 @@ use api::{
     ApiError, DrainEvent, DrainJob, DrainObstacle, DrainOutcome, DrainReport, DrainRequest, DrainState, ErrorKind,
     Initiator, MigrationEvent, MigrationOptions, MigrationOutcome, Obstacle, StoreHealth, unix_ms,
 };
-use cluster_addr::{DrainMark, JobRecord};
+use cluster_addr::{DrainMark, JobId, JobRecord};
 use daemon_cluster::network::entry;
 use daemon_cluster::placement::returns;
 use daemon_cluster::placement::search::{Choice, Planned, Search};
@@ -299,7 +299,7 @@ fn is_open(node: &Node, name: &str) -> bool {
 }
 
 fn located(job: &DrainJob, node: &str) -> Located {
-    Located { id: job.id.clone(), name: job.name.clone(), node: node.to_owned(), ended: false }
+    Located { id: job.id, name: job.name.clone(), node: node.to_owned(), ended: false }
 }
 
 /// Marks a job as staying. Without obstacles, the reason is that there is no other node.
@@ -322,7 +322,7 @@ fn block(job: &mut DrainJob, obstacles: Vec<Obstacle>) {
 async fn examine(node: &Arc<MigrationContext>, record: &JobRecord) -> Listed {
     let owner = &record.owner.node;
     let mut job = DrainJob {
-        id: record.id.to_string(),
+        id: record.id,
         name: record.name.clone(),
         from: owner.clone(),
         to: None,
@@ -360,7 +360,7 @@ enum Attempt {
 impl Drain {
     /// Moves all jobs and waits until nothing of them is left on the node.
     async fn conduct(self: Arc<Self>, listed: Vec<Listed>, parallel: usize) -> DrainOutcome {
-        let mut known: HashSet<String> = listed.iter().map(|listed| listed.job.id.clone()).collect();
+        let mut known: HashSet<JobId> = listed.iter().map(|listed| listed.job.id).collect();
         let (staying, waiting): (Vec<_>, Vec<_>) =
             listed.into_iter().partition(|listed| listed.job.state == DrainState::Stays);
         let mut staying = staying.len();
@@ -395,7 +395,7 @@ impl Drain {
                 }
             };
             for listed in found {
-                if known.insert(listed.job.id.clone()) {
+                if known.insert(listed.job.id) {
                     self.report(&listed.job);
                     match listed.job.state {
                         DrainState::Stays => staying += 1,
@@ -431,7 +431,7 @@ impl Drain {
             return load.jobs_leaving > 0;
         }
         for view in locate::query_all_nodes(&self.node).await.0.into_iter().filter(api::JobView::is_in_post_copy) {
-            let job = Located { id: view.id, name: view.name, node: view.node, ended: false };
+            let job = Located { id: view.id.job, name: view.name, node: view.node, ended: false };
             let detail =
                 query::inspect_located(&self.node.lifecycle, &job).await.ok().and_then(|inspection| inspection.detail);
             if detail.is_none_or(|detail| detail["pages_at"] == *self.name) {
@@ -462,7 +462,7 @@ impl Drain {
         let mut failed: Vec<(String, Vec<Obstacle>)> = Vec::new();
         let (mut again, mut since) = (0, Instant::now());
         loop {
-            let record = match self.record(&job.id).await {
+            let record = match self.record(job.id).await {
                 Ok(Some(record)) if is_at(&record, &self.name) => record,
                 Ok(Some(record)) => {
                     job.to = Some(record.owner.node);
@@ -511,7 +511,7 @@ impl Drain {
             self.report(&job);
             let attempt = self.attempt(&mut job, &record, &target).await;
             if matches!(attempt, Attempt::Moved { .. }) {
-                self.node.job_cache.update(&job.id, self.record(&job.id).await.ok().flatten());
+                self.node.job_cache.update(job.id, self.record(job.id).await.ok().flatten());
             }
             // Only after the cache is updated, so that placement always counts the job either as migrating or by its
             // record.
@@ -559,8 +559,7 @@ impl Drain {
         tokio::time::sleep(RETRY_DELAY).await;
     }
 
-    async fn record(&self, id: &str) -> Result<Option<JobRecord>, ApiError> {
-        let id = id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))?;
+    async fn record(&self, id: JobId) -> Result<Option<JobRecord>, ApiError> {
         self.node.store.cluster()?.job(&id).await.map_err(|error| self.node.store.report_error(error))
     }
 

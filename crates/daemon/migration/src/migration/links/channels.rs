@@ -6,7 +6,7 @@
 use std::io;
 use std::os::fd::AsFd;
 
-use api::{ApiError, Channel, Connection, ErrorKind, Reply, ShimRequest};
+use api::{ApiError, Channel, Connection, ErrorKind, JobId, Reply, ShimRequest};
 use daemon_node::node::registry::Registry;
 use daemon_node::node::shim_link::{self, Link};
 use daemon_node::node::{Node, locate};
@@ -18,7 +18,7 @@ use daemon_node::task::boxed;
 /// # Errors
 /// If the local shim's connection fails.
 #[boxed]
-pub async fn open(node: &Node, mut shim: Connection, id: &str, to: &str, channel: Channel) -> io::Result<()> {
+pub async fn open(node: &Node, mut shim: Connection, id: JobId, to: &str, channel: Channel) -> io::Result<()> {
     match connect(node, id, to, channel).await {
         Ok(link) => {
             let peer = link.peer();
@@ -29,13 +29,13 @@ pub async fn open(node: &Node, mut shim: Connection, id: &str, to: &str, channel
     }
 }
 
-async fn connect(node: &Node, id: &str, to: &str, channel: Channel) -> Result<Link, ApiError> {
+async fn connect(node: &Node, id: JobId, to: &str, channel: Channel) -> Result<Link, ApiError> {
     let mut connection = node.peers.connect(node.members.find(to).await?.peer).await.map_err(|error| {
         // Only the other shim's absence or refusal is final.
         ApiError { kind: ErrorKind::Unavailable, ..error.into() }
     })?;
     let broken = |error| ApiError::new(ErrorKind::Unavailable, format!("the connection to node {to} broke: {error}"));
-    let request = request::Channel { id: id.to_owned(), from: node.name.clone(), channel };
+    let request = request::Channel { id, from: node.name.clone(), channel };
     Result::from(connection.request(request).await.map_err(broken)?)?;
     Link::of(&connection.stream).map_err(broken)
 }
@@ -48,7 +48,7 @@ async fn connect(node: &Node, id: &str, to: &str, channel: Channel) -> Result<Li
 pub async fn accept(
     jobs: &Registry,
     mut stream: PeerStream,
-    id: &str,
+    id: JobId,
     from: String,
     channel: Channel,
 ) -> io::Result<()> {

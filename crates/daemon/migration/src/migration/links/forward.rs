@@ -32,7 +32,7 @@ pub async fn migration(
     to: &str,
     options: &MigrationOptions,
 ) -> Result<mpsc::UnboundedReceiver<MigrationEvent>, ApiError> {
-    let migrate = request::Migrate { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
+    let migrate = request::Migrate { id: job.id, node: to.to_owned(), options: options.clone() };
     request(members, peers, job, migrate).await
 }
 

@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
-use api::{ApiError, ErrorKind, NodeAddress, Reply, ShimRequest, SocketPlacement};
+use api::{ApiError, ErrorKind, JobId, NodeAddress, Reply, ShimRequest, SocketPlacement};
 use cluster_addr::JobRecord;
 use daemon_node::node::registry::Registry;
 use daemon_node::node::shim_link::{self, Link};
@@ -39,7 +39,7 @@ pub(crate) async fn relay_to(
 pub(crate) async fn connect(
     node: &Arc<Node>,
     home: Option<&NodeAddress>,
-    id: &str,
+    id: JobId,
     epoch: u64,
 ) -> Result<Option<Link>, ApiError> {
     let Some(home) = home.filter(|home| home.name != node.name) else { return Ok(None) };
@@ -48,7 +48,7 @@ pub(crate) async fn connect(
         ApiError::new(ErrorKind::Unavailable, message)
     };
     let mut connection = node.peers.connect(home.peer).await?;
-    let request = request::Relay { id: id.to_owned(), from: node.address(), epoch };
+    let request = request::Relay { id, from: node.address(), epoch };
     Result::from(connection.request(request).await.map_err(failed)?)?;
     Link::of(&connection.stream).map(Some).map_err(failed)
 }
@@ -61,7 +61,7 @@ pub(crate) async fn connect(
 pub async fn serve_relay(
     jobs: &Registry,
     mut stream: PeerStream,
-    id: &str,
+    id: JobId,
     from: NodeAddress,
     epoch: u64,
 ) -> io::Result<()> {

@@ -100,12 +100,12 @@ pub async fn dry_run(
     options: &MigrationOptions,
 ) -> Result<MigrationCheck, ApiError> {
     if job.node == node.name {
-        let job = locate::local(&node.jobs, &job.id)?;
+        let job = locate::local(&node.jobs, job.id)?;
         let target = find_target(node, to).await?;
         return Ok(check(node, &job, &target, options).await?.report);
     }
     let owner = node.members.find(&job.node).await?;
-    let request = request::CheckMigration { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
+    let request = request::CheckMigration { id: job.id, node: to.to_owned(), options: options.clone() };
     Ok(node.peers.request_without_timeout(owner.peer, request).await?)
 }
 
@@ -289,9 +289,9 @@ impl Preflight<'_> {
         let is_replaced =
             |file: &HeldFile| matches!(file.usage, Usage::Fifo | Usage::Socket | Usage::Append | Usage::Write);
         let needs_files_closed = storage.volumes().next().is_some() || files.iter().any(is_replaced);
-        let arriving = Arriving { job: Some(job.id().to_owned()), needs_files_closed, ..Arriving::default() };
+        let arriving = Arriving { job: Some(job.id()), needs_files_closed, ..Arriving::default() };
         let subject = Subject {
-            id: job.id().to_owned(),
+            id: job.id().to_string(),
             started: Time::from_unix_ms(job.file.spec.created_ms),
             participants: participants.clone(),
             root: JobRoot::of(job).await?,

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::{ApiError, DowntimeCause, MigrationCheck, MigrationLimits, MigrationOptions, Prediction};
+use api::{ApiError, DowntimeCause, JobId, MigrationCheck, MigrationLimits, MigrationOptions, Prediction};
 use daemon_node::node::locate::{self, Located};
 use daemon_node::node::registry::LocalJob;
 use daemon_node::peer::request;
@@ -31,10 +31,10 @@ pub(crate) async fn dry_run(
     options: &MigrationOptions,
 ) -> Result<MigrationCheck, ApiError> {
     if job.node == node.name {
-        return dry_run_here(node, &job.id, to, options).await;
+        return dry_run_here(node, job.id, to, options).await;
     }
     let owner = node.members.find(&job.node).await?;
-    let request = request::PredictMigration { id: job.id.clone(), node: to.to_owned(), options: options.clone() };
+    let request = request::PredictMigration { id: job.id, node: to.to_owned(), options: options.clone() };
     Ok(node.peers.request_without_timeout(owner.peer, request).await?)
 }
 
@@ -45,7 +45,7 @@ pub(crate) async fn dry_run(
 #[boxed]
 pub async fn dry_run_here(
     node: &Arc<MigrationContext>,
-    id: &str,
+    id: JobId,
     to: &str,
     options: &MigrationOptions,
 ) -> Result<MigrationCheck, ApiError> {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, ResolvedMove};
+use api::{ApiError, ErrorKind, JobId, ResolvedMove};
 use cluster_addr::records::IN_FILE;
 use daemon_node::node::registry::{LocalJob, Phase};
 use daemon_node::node::{Node, locate};
@@ -32,10 +32,10 @@ pub async fn cancel(node: &Arc<Node>, selector: &str) -> Result<ResolvedMove, Ap
         return Err(has_ended(&job.label()));
     }
     if job.node == node.name {
-        cancel_here(node, &job.id).await?;
+        cancel_here(node, job.id).await?;
     } else {
         let owner = node.members.find(&job.node).await?;
-        let request = request::CancelMigration { id: job.id.clone() };
+        let request = request::CancelMigration { id: job.id };
         node.peers.request_without_timeout(owner.peer, request).await?;
     }
     Ok(ResolvedMove { id: job.id, name: job.name, node: job.node })
@@ -47,7 +47,7 @@ pub async fn cancel(node: &Arc<Node>, selector: &str) -> Result<ResolvedMove, Ap
 /// [`ErrorKind::Conflict`] if the job isn't migrating or it is too late; [`ErrorKind::Unavailable`] if the migration
 /// doesn't stop.
 #[boxed]
-pub async fn cancel_here(node: &Node, id: &str) -> Result<(), ApiError> {
+pub async fn cancel_here(node: &Node, id: JobId) -> Result<(), ApiError> {
     let job = locate::local(&node.jobs, id)?;
     let Some(target) = job.destination() else { return Err(nothing_to_cancel(&job, &node.name).await) };
     job.departure_state().send_modify(|state| state.is_cancelled = true);

@@ -23,7 +23,6 @@ use api::{
     MigrationOutcome, MigrationRecord, MigrationSummary, MovePhase, NodeAddress, Obstacle, Rates, ShimRequest,
     SocketPlacement,
 };
-use cluster_addr::JobId;
 use cluster_addr::records::IN_FILE;
 use daemon_cluster::placement::returns;
 use daemon_node::node::locate::{self, Located};
@@ -76,14 +75,14 @@ pub(crate) async fn begin(
     }
     let target = preflight::find_target(node, to).await;
     if let Err(error) = &target
-        && let (Some(local), Some(_)) = (node.jobs.get(&job.id), node.members.get(to))
+        && let (Some(local), Some(_)) = (node.jobs.get(job.id), node.members.get(to))
     {
         Recording::start(&node.monitor, &local, to, options)
             .finish(&node.monitor, &MigrationEvent::Failed(error.clone()))
             .await;
     }
     let to = Destination::Node(target?, options.clone());
-    depart(node, &locate::local(&node.jobs, &job.id)?, to).await
+    depart(node, &locate::local(&node.jobs, job.id)?, to).await
 }
 
 /// Refuses to migrate a job that has exited or is already on node `to`.
@@ -337,8 +336,8 @@ impl Migration<'_> {
 
     /// Lets each `migd cp` into the job finish or undo its changes. No other begins while the job departs.
     async fn end_writers(&self) -> Result<(), ApiError> {
-        let id = self.job.id().to_owned();
-        attach::blocking(&self.node.storage, move |node| node.volumes.end_writers(&id)).await
+        let id = self.job.id();
+        attach::blocking(&self.node.storage, move |node| node.volumes.end_writers(id.as_str())).await
     }
 
     /// Sends the layers of a container's image that the target lacks.
@@ -577,12 +576,4 @@ pub(crate) async fn offer(
     }
     // Only the shim may keep the connection open; otherwise the target would not notice if the shim died.
     Link::of(&connection.stream).map(Ok).map_err(ApiError::internal)
-}
-
-/// Parses a job ID.
-///
-/// # Errors
-/// [`ErrorKind::Invalid`].
-pub(crate) fn parse(id: &str) -> Result<JobId, ApiError> {
-    id.parse().map_err(|error: String| ApiError::new(ErrorKind::Invalid, error))
 }

@@ -65,7 +65,6 @@ impl Hello {
 pub struct ForeignJob {
     /// The node's name.
     pub name: String,
-    /// Its addresses.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -92,7 +91,7 @@ pub struct Welcome {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arriving {
     /// The job's ID; none for a volume without a job.
-    pub job: Option<String>,
+    pub job: Option<JobId>,
     /// Whether processes that the job has left on the target must be gone first, because they hold the files that are
     /// to be replaced.
     pub needs_files_closed: bool,
@@ -179,7 +178,6 @@ pub struct MoveOffer {
     pub spec: JobSpec,
     /// The job's record as the source knows it.
     pub record: JobRecord,
-    /// The source.
     pub source: NodeAddress,
     /// The job's home node, if the target needs a relay connection to it.
     #[serde(rename = "line_to")]
@@ -328,7 +326,6 @@ pub enum Begun {
 /// Identifies the packets of one test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EchoProbe {
-    /// The job's address.
     pub address: Ipv4Addr,
     /// Whether no job has the address. An ARP request for it then counts as a reply, because no node responds to it.
     pub is_unused: bool,
@@ -360,7 +357,6 @@ pub struct GatewayHealth {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortRecord {
     pub job: JobId,
-    /// The job's name.
     pub name: String,
     /// The job's addresses, IPv4 first.
     pub addresses: Vec<IpAddr>,
@@ -406,7 +402,7 @@ mod tests {
         assert_eq!(round_trip(&reply).await, reply);
         let job = JobView {
             out_of_memory: false,
-            id: "ab".repeat(12),
+            id: "ab".repeat(12).parse().unwrap(),
             name: "web".into(),
             argv: vec!["prog".into()],
             created_ms: 1,

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, Connection, DaemonRequest, DaemonStatus, HeldFile, Obstacle, request};
+use api::{ApiError, Connection, DaemonRequest, DaemonStatus, HeldFile, JobId, Obstacle, request};
 use cluster_addr::Owner;
 use cluster_addr::records::IN_FILE;
 use daemon_cluster::load::stats;
@@ -85,8 +85,8 @@ pub(super) async fn serve(
         CheckKernelTcp { node: name } => {
             search::check_kernel_tcp(&node.placement, name.as_ref().unwrap_or(&node.name)).await
         },
-        CheckpointStorage { job } => checkpoints::snapshot_of(node, &job).await,
-        ReleaseCheckpoint { job } => checkpoints::release(&node.store, &node.job_cache, &job).await,
+        CheckpointStorage { job } => checkpoints::snapshot_of(node, job).await,
+        ReleaseCheckpoint { job } => checkpoints::release(&node.store, &node.job_cache, job).await,
 
         ListLabels => Ok(node.placement.all_labels()),
         ChangeLabels { node: name, add, remove } => labels::change(&node.placement, &name, &add, &remove).await,
@@ -127,19 +127,19 @@ pub(super) async fn serve(
         TakeOverStore { from } => takeover::take_over(node, from).await,
         SinglePoints => Ok(single_points::list(node, node.membership.backup_source.is_disabled()).await),
 
-        Owner { job } => ownership::owner(&node.store, &job).await,
+        Owner { job } => ownership::owner(&node.store, job).await,
         Transfer { job, from_epoch, from_node, to_node, home } => {
             let from = Owner { node: from_node, epoch: from_epoch };
-            ownership::transfer(node, &job, from, &to_node, home.as_deref()).await
+            ownership::transfer(node, job, from, &to_node, home.as_deref()).await
         },
-        Reclaim { job, from_epoch, home } => ownership::reclaim(node, &job, from_epoch, home.as_deref()).await,
-        MoreFiles { job } => send::catch_up(&node.storage.transfers, &job).await.map(Some),
-        FilesProgress { job } => send::carried_bytes(&node.storage.transfers, &job),
-        LastFiles { job } => last_files(node, &job).await,
-        LateFiles { job, files } => late_files(node, &job, files).await,
-        Upgraded { job, change } => upgrade::record(&node.lifecycle, &job, change).await,
+        Reclaim { job, from_epoch, home } => ownership::reclaim(node, job, from_epoch, home.as_deref()).await,
+        MoreFiles { job } => send::catch_up(&node.storage.transfers, job).await.map(Some),
+        FilesProgress { job } => send::carried_bytes(&node.storage.transfers, job),
+        LastFiles { job } => last_files(node, job).await,
+        LateFiles { job, files } => late_files(node, job, files).await,
+        Upgraded { job, change } => upgrade::record(&node.lifecycle, job, change).await,
         JobExited { job, exit } => {
-            tracing::debug!(job, %exit, "a shim reports that its job exited");
+            tracing::debug!(%job, %exit, "a shim reports that its job exited");
             Ok(())
         },
         ..
@@ -163,7 +163,7 @@ pub(super) async fn serve(
         DaemonRequest::Archive(request) => archives::serve_client(&node.storage, connection, *request).await,
         DaemonRequest::ReceiveImage => image_store::receive_from_client(&node.storage, connection).await,
         DaemonRequest::OpenChannel { job, node: to, channel } => {
-            channels::open(node, connection, &job, &to, channel).await
+            channels::open(node, connection, job, &to, channel).await
         }
         // It may only precede another request.
         DaemonRequest::Hold => Err(io::ErrorKind::InvalidData.into()),
@@ -189,14 +189,14 @@ async fn kill(node: &Arc<Daemon>, selector: &str, signal: i32) -> Result<(), Api
     signals::kill(node, &id, signal).await
 }
 
-async fn last_files(node: &Daemon, id: &str) -> Result<(), ApiError> {
+async fn last_files(node: &Daemon, id: JobId) -> Result<(), ApiError> {
     if let Some(job) = node.jobs.get(id) {
         job.departure_state().send_modify(|state| state.is_paused = true);
     }
     send::last_round(&node.storage.transfers, id).await
 }
 
-async fn late_files(node: &Daemon, id: &str, files: Vec<HeldFile>) -> Result<Vec<Obstacle>, ApiError> {
+async fn late_files(node: &Daemon, id: JobId, files: Vec<HeldFile>) -> Result<Vec<Obstacle>, ApiError> {
     match node.jobs.get(id).filter(|job| job.destination().as_deref() == Some(IN_FILE)) {
         Some(job) => checkpoints::take_snapshot(&node.migrations, &job, files).await.map(|()| Vec::new()),
         None => send::finish(&node.storage.transfers, id, files).await,

@@ -7,8 +7,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use api::{
-    ApiError, AttachEvent, AttachInput, CheckpointBegun, Connection, DrainRequest, JobView, MigrationOptions, Reply,
-    RestoreBegun, request,
+    ApiError, AttachEvent, AttachInput, CheckpointBegun, Connection, DrainRequest, JobId, JobView, MigrationOptions,
+    Reply, RestoreBegun, request,
 };
 use daemon_jobs::streams::attach::{self, Attachment};
 use daemon_jobs::streams::capture;
@@ -75,12 +75,12 @@ async fn find_log(
 /// The job's listing entry from its node or, failing that, from its cached record.
 #[boxed]
 async fn describe(node: &Arc<Node>, found: &Located) -> Result<JobView, ApiError> {
-    let known = node.job_cache.all().into_iter().find(|record| record.id.as_str() == found.id);
+    let known = node.job_cache.get(found.id);
     let view = if found.node == node.name {
-        inspect_view(&node.jobs, &found.id).await
+        inspect_view(&node.jobs, found.id).await
     } else {
         let owner = node.members.find(&found.node).await?;
-        let asked = node.peers.request(owner.peer, peer::request::Inspect { id: found.id.clone() }).await;
+        let asked = node.peers.request(owner.peer, peer::request::Inspect { id: found.id }).await;
         asked.map(|inspection| inspection.job).map_err(ApiError::from)
     };
     match (view, known) {
@@ -91,8 +91,8 @@ async fn describe(node: &Arc<Node>, found: &Located) -> Result<JobView, ApiError
     }
 }
 
-async fn inspect_view(jobs: &Registry, id: &str) -> Result<JobView, ApiError> {
-    locate::local(jobs, id)?.view().await.ok_or_else(|| locate::not_found(id))
+async fn inspect_view(jobs: &Registry, id: JobId) -> Result<JobView, ApiError> {
+    locate::local(jobs, id)?.view().await.ok_or_else(|| locate::not_found(id.as_str()))
 }
 
 /// Responds with the job's description, then streams its output until the job exits or the client disconnects.
@@ -111,7 +111,8 @@ async fn stream_job(
             };
             described.await.map(|view| {
                 // The client attaches again by this ID.
-                let view = JobView { id: request.id.clone(), name: qualify(&view.name, &request.id), ..view };
+                let view =
+                    JobView { id: request.id.clone(), name: qualify(&view.name, &request.id.to_string()), ..view };
                 (found, request, view)
             })
         }

@@ -66,8 +66,8 @@ pub async fn serve(node: &Arc<StorageContext>, mut stream: PeerStream, link: req
 }
 
 /// Ends the link that writes to this node's copy of a volume, and completes its last refresh.
-pub(crate) async fn end(node: &Arc<StorageContext>, id: &str) {
-    while let Some(incoming) = node.transfers.incoming(id) {
+pub(crate) async fn end(node: &Arc<StorageContext>, volume: &str) {
+    while let Some(incoming) = node.transfers.incoming(volume) {
         let mut ended = incoming.ended.clone();
         incoming.close();
         drop(incoming);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, NodeAddress};
+use api::{ApiError, JobId, NodeAddress};
 use daemon_node::node::registry::LocalJob;
 use daemon_node::task::boxed;
 
@@ -25,7 +25,7 @@ pub async fn open(
     job: &LocalJob,
     target: &NodeAddress,
 ) -> Result<Arc<StandbyLink>, ApiError> {
-    let gate = node.transfers.gate(job.id(), &target.name);
+    let gate = node.transfers.gate(job.id().as_str(), &target.name);
     // A waiting writer would block dry runs for as long as a migration lasts.
     let _alone = loop {
         match gate.try_write() {
@@ -34,7 +34,7 @@ pub async fn open(
         }
     };
     let spec = LinkSpec {
-        id: job.id().to_owned(),
+        id: job.id(),
         name: job.file.spec.name.clone(),
         source: node.name.clone(),
         target: target.clone(),
@@ -52,7 +52,7 @@ pub async fn open(
 /// the copy partial.
 pub(crate) async fn reopen(
     node: &Arc<StorageContext>,
-    id: &str,
+    id: JobId,
     target: &NodeAddress,
 ) -> Result<Option<Arc<StandbyLink>>, ApiError> {
     let has_copy = |job: &Arc<LocalJob>| {
@@ -61,7 +61,7 @@ pub(crate) async fn reopen(
     let has_link = || node.transfers.standby_link(id).is_some_and(|link| link.leads_to(&target.name));
     // A dry run changes nothing, so it needs none.
     let Some(job) = node.jobs.get(id).filter(|job| job.is_departing() && has_copy(job)) else { return Ok(None) };
-    let gate = node.transfers.gate(id, &target.name);
+    let gate = node.transfers.gate(id.as_str(), &target.name);
     // The job's own task may be opening one.
     drop(gate.read().await);
     if has_link() {
