@@ -1,4 +1,8 @@
 //! The benchmark of `make bench-writes`: writes to a managed volume, as a ratio to release 0.5 on the lab's other node.
+//!
+//! In a virtual machine, the first use of a page can cost several times as much as a write to it, and chance decides how
+//! many such pages a run gets. So each run begins by touching memory, and both nodes use the host's disk: a lab's own
+//! disk is a sparse file, which would add new pages as it grows.
 
 use lab::Disks;
 use tests::cli::{expect, output_on};
@@ -9,7 +13,8 @@ use super::mixed::{FIFTH, Mixed};
 const LOADS: [(&str, &str); 2] = [
     (
         "sequential writes, MB/s",
-        "start=$(date +%s%N); dd if=/dev/zero of=file bs=1M count=1000 conv=fsync 2> /dev/null
+        "python3 -c 'bytearray(1) * (2000 << 20)'
+        start=$(date +%s%N); dd if=/dev/zero of=file bs=1M count=1000 conv=fsync 2> /dev/null
         echo $((1049000000000 / ($(date +%s%N) - start)))",
     ),
     (
@@ -24,8 +29,8 @@ const LOADS: [(&str, &str); 2] = [
 #[test]
 #[ignore = "benchmark: make bench-writes"]
 fn bench_writes_to_a_managed_volume() {
-    let rounds = std::env::var("ROUNDS").map_or(7, |rounds| rounds.parse().expect("ROUNDS is a number"));
-    let mut lab = Mixed::new(FIFTH, 2, Disks::Separate);
+    let rounds = std::env::var("ROUNDS").map_or(21, |rounds| rounds.parse().expect("ROUNDS is a number"));
+    let mut lab = Mixed::new(FIFTH, 2, Disks::Shared);
     lab.upgrade(&["A"]);
     for (title, script) in LOADS {
         let measure = |node| -> f64 {
