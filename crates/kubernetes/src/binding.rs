@@ -92,7 +92,7 @@ impl Binding {
     ) -> Result<(), ClientError> {
         let mut labels = new.labels();
         labels.insert(POD_LABEL.to_owned(), holder_name.to_owned());
-        let request = LifecycleRequest::Relabel(Relabeling::new(self.labels(), labels));
+        let request = LifecycleRequest::Relabel(Relabeling { expected: self.labels(), new: labels });
         daemon.call(&request::Lifecycle::new(job.to_owned(), request)).await.map(drop)
     }
 }

@@ -19,7 +19,6 @@ use crate::stdio::exec::Client;
 /// The parameters of an outgoing migration.
 #[derive(Debug)]
 pub struct Departure {
-    /// The target.
     pub target: NodeAddress,
     /// The job's epoch according to the daemon.
     pub epoch: u64,
@@ -42,7 +41,6 @@ pub struct Departure {
 pub struct ExecStart {
     /// The ID that its client chose; `None` if the shim runs it itself.
     pub id: Option<u64>,
-    /// The command.
     pub command: api::exec::ExecCommand,
     /// The name of its added container.
     pub container: Option<String>,
@@ -171,7 +169,6 @@ pub enum Command {
     MoveOut(Box<Departure>),
     /// Receive the job over this connection.
     Receive {
-        /// The source.
         source: NodeAddress,
         /// The connection to the source's shim.
         stream: LinkEnd,

@@ -31,7 +31,6 @@ pub struct RestartedJob {
 /// A lost job that is waiting to be restarted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitingJob {
-    /// Its name.
     pub name: String,
     /// The reason why it can't be restarted yet.
     pub reason: String,
@@ -59,9 +58,7 @@ pub struct PrefixView {
 /// A reservation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReservationView {
-    /// Its name.
     pub name: String,
-    /// Its addresses.
     pub addresses: Vec<IpAddr>,
     /// The name of the job that uses them.
     pub job: Option<String>,
@@ -74,7 +71,6 @@ pub struct AddressList {
     pub prefixes: Vec<PrefixView>,
     /// Every address that is in use, reserved or quarantined.
     pub addresses: Vec<cluster_addr::cluster::UsedAddress>,
-    /// The reservations.
     pub reservations: Vec<ReservationView>,
 }
 

@@ -66,7 +66,6 @@ impl Backup {
 /// A record of the cluster store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupRecord {
-    /// Its key.
     pub key: String,
     /// Its value.
     #[serde(with = "base64_bytes")]

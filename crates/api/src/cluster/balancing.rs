@@ -29,7 +29,6 @@ pub enum BalanceMode {
 pub struct BalanceSetting {
     /// Whether it is on.
     pub mode: BalanceMode,
-    /// The policy.
     pub policy: PolicyName,
     /// The limits that override the defaults of the source node.
     pub limits: RequestedLimits,

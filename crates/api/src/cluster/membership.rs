@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// Response to [`crate::request::CreateToken`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewToken {
-    /// The token.
     pub token: String,
     /// The address of the daemon that the new node must contact.
     pub peer: SocketAddr,
@@ -34,7 +33,6 @@ pub struct TokenView {
 /// Response to [`crate::request::Expel`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expelled {
-    /// The node.
     pub node: String,
     /// The names of the node's jobs, which keep running on it.
     pub jobs: Vec<String>,

@@ -45,13 +45,6 @@ pub struct AddedContainer {
     pub definition: JobDefinition,
 }
 
-impl AddedContainer {
-    /// Creates a container from its fields.
-    pub fn new(name: String, user: User, definition: JobDefinition) -> AddedContainer {
-        AddedContainer { name, user, definition }
-    }
-}
-
 /// What to do with one container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -96,9 +89,7 @@ impl ContainerState {
 pub struct ContainerStatus {
     /// Its name in the job.
     pub name: String,
-    /// Its image.
     pub image: Option<ImageRef>,
-    /// Its state.
     pub state: ContainerState,
     /// The PID of its main process on its node, while it runs.
     pub pid: Option<i32>,
@@ -106,7 +97,6 @@ pub struct ContainerStatus {
     pub exit: Option<ExitFile>,
     /// How often its policy has restarted it while the job ran.
     pub restarts: u32,
-    /// Its limits.
     pub limits: Limits,
 }
 

@@ -46,7 +46,6 @@ pub enum ArchiveRequest {
     },
     /// Sends a file or directory of a running job.
     CopyOut {
-        /// The job.
         job: String,
         /// The path in the job.
         path: FilePath,
@@ -55,7 +54,6 @@ pub enum ArchiveRequest {
     },
     /// Receives files for a running job.
     CopyIn {
-        /// The job.
         job: String,
         /// The destination in the job.
         path: FilePath,
@@ -66,10 +64,7 @@ pub enum ArchiveRequest {
     },
     /// Sends a job's volumes as of its next checkpoint. The client begins that after [`ArchiveEvent::Ready`], and sends
     /// an empty frame when it has succeeded.
-    SaveVolumes {
-        /// The job.
-        job: String,
-    },
+    SaveVolumes { job: String },
     /// Provides a volume of a checkpoint with the content that it had then. It asks for the checkpoint's archive only if
     /// the cluster has no such volume.
     RestoreVolume {

@@ -17,13 +17,6 @@ pub struct ImageRef {
     pub name: Option<String>,
 }
 
-impl ImageRef {
-    /// Creates a reference from its fields.
-    pub fn new(id: String, name: Option<String>) -> ImageRef {
-        ImageRef { id, name }
-    }
-}
-
 impl fmt::Display for ImageRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let digits = self.id.trim_start_matches("sha256:");

@@ -180,13 +180,6 @@ pub struct Relabeling {
     pub new: BTreeMap<String, String>,
 }
 
-impl Relabeling {
-    /// Creates a change from its fields.
-    pub fn new(expected: BTreeMap<String, String>, new: BTreeMap<String, String>) -> Relabeling {
-        Relabeling { expected, new }
-    }
-}
-
 /// The substitutes that one start may use for the volumes whose current copies are unavailable.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

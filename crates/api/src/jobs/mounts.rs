@@ -79,13 +79,6 @@ pub struct Alias {
     pub path: String,
 }
 
-impl Alias {
-    /// Creates an alias from its fields.
-    pub fn new(of: String, path: String) -> Alias {
-        Alias { of, path }
-    }
-}
-
 /// The options of a tmpfs, in the syntax of mount(8).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -87,7 +87,6 @@ pub enum RequestedSource {
     Directory(String),
     /// A managed volume, which is created if there is none of this name.
     Managed {
-        /// Its name.
         name: String,
         /// Leave a new volume empty, instead of initializing it with the files under the mount point.
         no_copy: bool,
@@ -157,7 +156,6 @@ impl JobStorage {
         container.map_or(self.image.as_ref(), |name| self.added_images.get(name))
     }
 
-    /// Its volumes.
     pub fn volumes(&self) -> impl Iterator<Item = &VolumeRecord> {
         self.mounts.iter().filter_map(|mount| match &mount.source {
             Source::Volume(volume) => Some(volume),
@@ -354,7 +352,6 @@ pub enum VolumeRequest {
     },
     /// Creates a managed volume on the node that receives the request. Reply: [`VolumeList`] with the new volume.
     Create {
-        /// Its name.
         name: String,
         /// The size of its file system; defaults to the size of the node's disk.
         size_bytes: Option<u64>,
@@ -389,7 +386,6 @@ pub enum VolumeRequest {
 /// Volumes with their copies.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeList {
-    /// The volumes.
     pub volumes: Vec<VolumeView>,
     /// Failures that make the result incomplete, one sentence each.
     pub warnings: Vec<String>,
@@ -400,7 +396,6 @@ pub struct VolumeList {
 pub struct VolumeView {
     /// Its name, or its path.
     pub name: String,
-    /// Its ID.
     pub id: String,
     /// Whether migd manages it.
     pub managed: bool,
@@ -427,9 +422,7 @@ pub struct VolumeView {
 /// A copy of a volume on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyView {
-    /// The node.
     pub node: String,
-    /// Its state.
     pub state: CopyStatus,
     /// The directory or the image on that node.
     pub path: String,

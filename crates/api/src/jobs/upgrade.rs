@@ -44,13 +44,6 @@ pub struct ContainerVersion {
     pub storage: Option<StorageFile>,
 }
 
-impl ContainerVersion {
-    /// Creates a version from its fields.
-    pub fn new(definition: JobDefinition, storage: Option<StorageFile>) -> ContainerVersion {
-        ContainerVersion { definition, storage }
-    }
-}
-
 impl VersionChange {
     /// Whether the new version is started exactly like the old one.
     pub fn is_empty(&self) -> bool {
@@ -178,13 +171,6 @@ pub struct UpgradeBegun {
     pub node: String,
     /// The upgrade's first status, or the reason why the job can only be restarted with a new shim.
     pub status: Result<UpgradeStatus, ApiError>,
-}
-
-impl UpgradeBegun {
-    /// A response with these fields.
-    pub fn new(job: String, id: PartId, node: String, status: Result<UpgradeStatus, ApiError>) -> UpgradeBegun {
-        UpgradeBegun { job, id, node, status }
-    }
 }
 
 /// A stage of an upgrade.

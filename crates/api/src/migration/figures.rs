@@ -17,13 +17,6 @@ pub struct LinkQuality {
     pub rtt: Duration,
 }
 
-impl LinkQuality {
-    /// A link with this throughput and round-trip time.
-    pub fn new(bytes_per_second: u64, rtt: Duration) -> Self {
-        Self { bytes_per_second, rtt }
-    }
-}
-
 /// The expected course of a migration, from a dry run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -22,7 +22,6 @@ pub struct HostName(String);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ExtraHost {
-    /// The name.
     pub name: String,
     /// The address that it resolves to.
     pub address: IpAddr,

@@ -24,16 +24,9 @@ pub struct WindowSize {
     pub columns: u16,
 }
 
-impl WindowSize {
-    /// A window of this size.
-    pub fn new(rows: u16, columns: u16) -> WindowSize {
-        WindowSize { rows, columns }
-    }
-}
-
 impl Default for WindowSize {
     fn default() -> WindowSize {
-        WindowSize::new(24, 80)
+        WindowSize { rows: 24, columns: 80 }
     }
 }
 

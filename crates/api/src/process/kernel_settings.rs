@@ -48,7 +48,6 @@ pub struct Ulimit {
 pub struct Sysctl {
     /// Its name, with dots.
     pub name: String,
-    /// Its value.
     pub value: String,
 }
 

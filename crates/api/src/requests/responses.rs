@@ -61,11 +61,7 @@ pub enum TransferReply {
     },
     /// This attempt certainly changed nothing, because the store is unreachable or full. Another attempt may still be
     /// applied.
-    NotMade {
-        reason: String,
-    },
+    NotMade { reason: String },
     /// The transfer may or may not have been applied. Keep the job paused, and retry.
-    Unknown {
-        reason: String,
-    },
+    Unknown { reason: String },
 }

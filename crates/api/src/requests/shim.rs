@@ -95,9 +95,7 @@ pub enum ShimRequest {
     },
     /// Receives a migrating job. Passes the connection to the source's shim and, if the job's sockets are or stay on
     /// another node, the relay connection to that node. Reply: `()`. Watchers get the migration's outcome.
-    Receive {
-        source: NodeAddress,
-    },
+    Receive { source: NodeAddress },
     /// Wraps a request that passes connections, and adds a key for each.
     Encrypted {
         /// The keys, in the order of the file descriptors; `None` for an unencrypted connection.
@@ -266,9 +264,7 @@ pub enum ShimEvent {
     /// The shim is waiting for the source's connection, or is receiving the job.
     Receiving,
     /// The job runs on this node.
-    Running {
-        epoch: u64,
-    },
+    Running { epoch: u64 },
     /// The job runs on the node `to`; its sockets stay on this node.
     Home {
         /// The owner.

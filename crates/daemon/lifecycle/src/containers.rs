@@ -63,7 +63,6 @@ pub enum Phase {
 /// The state of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Container<E> {
-    /// Its phase.
     pub phase: Phase,
     /// How its latest finished run ended.
     pub exit: Option<E>,

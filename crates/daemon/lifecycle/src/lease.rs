@@ -170,7 +170,6 @@ impl<N: PartialEq> Witness<N> {
 pub struct Promise<N> {
     /// The node that has made it.
     pub witness: N,
-    /// Its term.
     pub term: Term,
     /// When the holder asked for it.
     asked_ms: u64,

@@ -15,7 +15,6 @@ use volumes::{Side, StorageError};
 pub struct Participants {
     /// The job's name.
     pub job: String,
-    /// The source.
     pub source: String,
     /// The target node.
     pub target: String,
@@ -53,7 +52,6 @@ pub enum Reason {
     /// The job writes to files in a data directory that is not on shared storage, or `--ship` would copy only part of
     /// it.
     DataDirectory {
-        /// The directory.
         directory: PathBuf,
         /// A file that the job writes to.
         written: PathBuf,
@@ -66,7 +64,6 @@ pub enum Reason {
     FileDiffers(PathBuf),
     /// The job uses a directory whose entry `path` is missing or differs at the target.
     DirectoryDiffers {
-        /// The directory.
         directory: PathBuf,
         /// The entry.
         path: PathBuf,
@@ -77,7 +74,6 @@ pub enum Reason {
     NameNotFound(PathBuf),
     /// The target has a file of its own at a path of the job's.
     PathTaken {
-        /// The path.
         path: PathBuf,
         /// Whether it is in a directory for temporary files.
         is_temporary: bool,

@@ -43,7 +43,7 @@ async fn check(pod: &Pod, limits: &Sizes) -> anyhow::Result<()> {
     let used = job_root::visit(init.context("the job has no init")?, || Ok(measure())).await?;
     if let Some(excess) = excess(limits, &used) {
         let labels = [(EXCESS_LABEL.to_owned(), excess)].into();
-        pod.request(LifecycleRequest::Relabel(Relabeling::new(BTreeMap::new(), labels))).await?;
+        pod.request(LifecycleRequest::Relabel(Relabeling { expected: BTreeMap::new(), new: labels })).await?;
     }
     Ok(())
 }

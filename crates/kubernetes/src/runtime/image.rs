@@ -51,7 +51,7 @@ impl Containerd {
         let lower = lower.with_context(|| format!("migd needs containerd's snapshotter {SNAPSHOTTER}"))?;
         let id = self.parent_of(container).await.context("can't ask containerd for the container's snapshot")?;
         daemon.call(&request::BorrowImage::new(id.clone(), lower.rsplit(':').map(PathBuf::from).collect())).await?;
-        Ok(ImageRef::new(id, None))
+        Ok(ImageRef { id, name: None })
     }
 
     async fn parent_of(&self, key: &str) -> anyhow::Result<String> {

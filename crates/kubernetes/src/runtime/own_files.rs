@@ -18,7 +18,7 @@ const MESSAGE_BYTES_MAX: u64 = 4096;
 
 /// A part of a mount of the first container.
 pub fn alias(of: &str, path: &str) -> RequestedSource {
-    RequestedSource::Alias(Alias::new(of.to_owned(), path.trim_end_matches('/').to_owned()))
+    RequestedSource::Alias(Alias { of: of.to_owned(), path: path.trim_end_matches('/').to_owned() })
 }
 
 /// The source of one of the [`SHARED`] files.

@@ -242,7 +242,7 @@ impl Task for Service {
     async fn resize_pty(&self, _: &TtrpcContext, request: ResizePtyRequest) -> TtrpcResult<Empty> {
         let entry = self.entry(&request.id, &request.exec_id)?;
         let [rows, columns] = [request.height, request.width].map(|size| size.try_into().unwrap_or(u16::MAX));
-        let (window, container) = (Some(WindowSize::new(rows, columns)), &entry.container);
+        let (window, container) = (Some(WindowSize { rows, columns }), &entry.container);
         match &entry.command {
             Some((_, controls)) => controls.send_modify(|controls| controls.window = window),
             None => {

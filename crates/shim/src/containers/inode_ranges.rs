@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn a_copy_keeps_its_range_and_none_is_used_twice() {
-        let storage = JobStorage { image: Some(api::ImageRef::new("image".to_owned(), None)), ..Default::default() };
+        let storage =
+            JobStorage { image: Some(api::ImageRef { id: "image".to_owned(), name: None }), ..Default::default() };
         let mut ranges = InodeRanges::default().arriving(&storage, false);
         let copies = [(); RANGES].map(|()| tempfile::tempdir().unwrap());
         let mut visit = |node: usize| {

@@ -65,7 +65,7 @@ impl ImageChoice {
             let found = client.call(&request::FindImage::new(text.clone())).await?;
             if let Some(found) = found {
                 let name = name.filter(|name| name.contains('@') || found.names.contains(name));
-                return Ok(Some(ImageRef::new(found.id.to_string(), name)));
+                return Ok(Some(ImageRef { id: found.id.to_string(), name }));
             }
             if self.pull == Some(Pull::Never) {
                 let error = ApiError::new(ErrorKind::NotFound, format!("the local node has no image {text}"));
@@ -75,7 +75,7 @@ impl ImageChoice {
         let origin = origin.map_err(image_error)?;
         name.iter().for_each(|name| output::inform(&format!("pulling {name}")));
         let stored = crate::cli::manage::images::store(client, origin, SourceOptions::default()).await?;
-        Ok(Some(ImageRef::new(stored.id.to_string(), name)))
+        Ok(Some(ImageRef { id: stored.id.to_string(), name }))
     }
 }
 

@@ -46,7 +46,7 @@ impl TerminalArgs {
 /// The size of the user's terminal, if there is one that has a size.
 pub fn window() -> Option<WindowSize> {
     let size = termios::tcgetwinsize(io::stdout()).or_else(|_| termios::tcgetwinsize(io::stdin())).ok()?;
-    (size.ws_row > 0 && size.ws_col > 0).then(|| WindowSize::new(size.ws_row, size.ws_col))
+    (size.ws_row > 0 && size.ws_col > 0).then_some(WindowSize { rows: size.ws_row, columns: size.ws_col })
 }
 
 /// Keeps the terminal on standard input in raw mode, and restores its modes on drop.

@@ -236,7 +236,7 @@ fn create(turn @ &Turn { cluster, via: node, job, .. }: &Turn, failover: &str) -
 }
 
 fn relabel(turn: &Turn) -> Outcome {
-    let change = Relabeling::new([].into(), [("turn".to_owned(), turn.number.to_string())].into());
+    let change = Relabeling { expected: [].into(), new: [("turn".to_owned(), turn.number.to_string())].into() };
     turn.request(LifecycleRequest::Relabel(change), &[Fact::Label(turn.number)])
 }
 

@@ -8,7 +8,7 @@ use tests::cli::assert_says;
 use super::{REFUSED, exec, migd, refused};
 
 fn image() -> ImageRef {
-    ImageRef::new(format!("sha256:{}", "ab".repeat(32)), None)
+    ImageRef { id: format!("sha256:{}", "ab".repeat(32)), name: None }
 }
 
 /// Unpacks the image on a node, in a directory of that node's own.
@@ -45,7 +45,8 @@ fn it_supplies_images_mounts_and_labels_on_each_node() {
     lab::call(&fixture.lab.control("A"), &request::Run::new(Box::new(container("pod", vec![volume])))).unwrap();
     exec(&fixture, "pod", "echo file >/all/file; ln -s /etc /all/link; chmod 751 /all");
     fixture.sh("A", "mkdir /srv/old /srv/local; echo old >/srv/old/value");
-    let part = |path: &str, target| Mount::new(RequestedSource::Alias(Alias::new("/all".into(), path.into())), target);
+    let part =
+        |path: &str, target| Mount::new(RequestedSource::Alias(Alias { of: "/all".into(), path: path.into() }), target);
     for (path, problem) in [("link", "symbolic link"), ("../x", "isn't relative")] {
         assert_says(&format!("{:#}", add(&fixture, "bad", vec![part(path, "/mnt")]).unwrap_err()), &[problem]);
     }
@@ -78,7 +79,8 @@ fn it_supplies_images_mounts_and_labels_on_each_node() {
     let relabel = |expected: Option<&str>, new: &str| {
         let labels =
             |value: Option<&str>| value.map(|value| ("holder".to_owned(), value.to_owned())).into_iter().collect();
-        send(&fixture, LifecycleRequest::Relabel(Relabeling::new(labels(expected), labels(Some(new))))).is_ok()
+        send(&fixture, LifecycleRequest::Relabel(Relabeling { expected: labels(expected), new: labels(Some(new)) }))
+            .is_ok()
     };
     assert_eq!([relabel(None, "a"), relabel(Some("b"), "c"), relabel(Some("a"), "b")], [true, false, true]);
     migd(&fixture, "move pod A", &[]);

@@ -14,7 +14,6 @@ use crate::policy::{Motive, PolicyName, Proposal};
 pub struct Observed<'a> {
     /// The job's ID.
     pub id: &'a str,
-    /// Its load.
     pub load: JobLoad,
     /// Whether it is migrating away, for any reason.
     pub is_leaving: bool,
@@ -29,7 +28,6 @@ pub struct Peer<'a> {
     pub name: &'a str,
     /// The time since the measurement.
     pub age: Duration,
-    /// Its load.
     pub load: &'a NodeLoad,
 }
 

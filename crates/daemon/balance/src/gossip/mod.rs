@@ -55,11 +55,9 @@ impl NodeId {
 /// A node's report about itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AgedReport<R> {
-    /// The node.
     pub node: NodeId,
     /// The time since the node published the report.
     pub age: Duration,
-    /// The report.
     pub report: R,
 }
 

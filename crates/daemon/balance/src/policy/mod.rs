@@ -122,7 +122,6 @@ impl Motive {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Host {
-    /// Its CPUs.
     pub cpus: Cpus,
     /// Its runnable tasks.
     pub runnable: Cpus,
@@ -211,7 +210,6 @@ impl Demand {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Proposal {
-    /// The job.
     pub job: Demand,
     /// The source, with the job.
     pub source: Host,

@@ -28,12 +28,12 @@ pub async fn begin(node: &Arc<JobContext>, selector: &str, options: UpgradeOptio
         let message = format!("container {name} on node {} can't be upgraded singly", found.node);
         let hint =
             format!("replace it: migd rm -f {name} && migd run --job {job} ...; for the first one: migd upgrade {job}");
-        return Ok(UpgradeBegun::new(
-            name,
+        return Ok(UpgradeBegun {
+            job: name,
             id,
-            found.node,
-            Err(ApiError::new(ErrorKind::Conflict, message).hint(hint)),
-        ));
+            node: found.node,
+            status: Err(ApiError::new(ErrorKind::Conflict, message).hint(hint)),
+        });
     }
     let status = if locate::without_node(&node.store, &found).await.is_some_and(|it| it.lost().is_some()) {
         let (name, former) = (&found.name, &found.node);
@@ -46,7 +46,7 @@ pub async fn begin(node: &Arc<JobContext>, selector: &str, options: UpgradeOptio
         let request = request::Upgrade { id: found.id, options: Box::new(options) };
         node.peers.request_without_timeout(peer, request).await?
     };
-    Ok(UpgradeBegun::new(found.name, id, found.node, status))
+    Ok(UpgradeBegun { job: found.name, id, node: found.node, status })
 }
 
 /// As [`begin`], for a job of this node. Returns [`UpgradeBegun::status`].

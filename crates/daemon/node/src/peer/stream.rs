@@ -26,7 +26,6 @@ pub enum PeerStream {
 }
 
 impl PeerStream {
-    /// The socket.
     pub fn socket(&self) -> &TcpStream {
         match self {
             Self::Plain(stream) => stream,

@@ -70,7 +70,8 @@ fn alias(mount: &Mount<RequestedSource>, all: &[Mount<RequestedSource>]) -> Opti
         }
         _ => None,
     };
-    let around = all.iter().rev().filter_map(|outer| Some(Alias::new(outer.target.clone(), inner_path(outer)?)));
+    let around =
+        all.iter().rev().filter_map(|outer| Some(Alias { of: outer.target.clone(), path: inner_path(outer)? }));
     around.max_by_key(|alias| alias.path.len()).filter(|alias| alias.of != mount.target)
 }
 
@@ -89,7 +90,7 @@ pub fn as_alias(
             (RequestedSource::Managed { name, .. }, None) if name == volume.name() && !outer.is_root() => String::new(),
             _ => return None,
         };
-        Some(Alias::new(outer.target.clone(), path))
+        Some(Alias { of: outer.target.clone(), path })
     };
     job.mounts.iter().find_map(alias).map(|alias| mount.with(RequestedSource::Alias(alias)))
 }

@@ -36,7 +36,7 @@ pub async fn receive_from_client(node: &Arc<StorageContext>, mut connection: Con
 /// Handles [`api::request::BorrowImage`].
 #[boxed]
 pub async fn borrow(node: &Arc<StorageContext>, id: String, layers: Vec<PathBuf>) -> Result<(), ApiError> {
-    let id = id_of(&ImageRef::new(id, None))?;
+    let id = id_of(&ImageRef { id, name: None })?;
     with(node, move |_, store| store.borrow(&id, layers)).await
 }
 

@@ -189,7 +189,6 @@ impl Writer {
 pub struct Complete {
     /// Gives the file its final name.
     pub naming: AtomicRename,
-    /// The file.
     pub file: File,
     /// The file's size in bytes.
     pub bytes: u64,

@@ -49,7 +49,7 @@ pub async fn add(node: &Arc<JobContext>, job: &LocalJob, mut own: JobDefinition)
     wanted.mounts.iter_mut().for_each(|mount| mount.target = join_path(&name, &mount.target));
     wanted.added_images.extend(own.storage.image.clone().map(|image| (name.clone(), image)));
     let recovery = Recovery { allow_stale_ms: own.storage.allow_stale_ms, ..Default::default() };
-    definition.added.push(AddedContainer::new(name.clone(), derived.user.clone(), own));
+    definition.added.push(AddedContainer { name: name.clone(), user: derived.user.clone(), definition: own });
 
     let (description, last, mut resolved) = (job.handle.description(), job.storage(), Resolved::default());
     let (id, user) = (&description.id, Some(&derived.user));
@@ -350,7 +350,7 @@ mod tests {
                 let kind = VolumeKind::Managed { name: id.clone(), size_bytes: 0, device: 0 };
                 let source = match first {
                     Some(first) => {
-                        Source::Alias(Alias::new(first.target.clone(), ["", "", "part"][rng.usize(..3)].into()))
+                        Source::Alias(Alias { of: first.target.clone(), path: ["", "", "part"][rng.usize(..3)].into() })
                     }
                     None => Source::Volume(VolumeRecord::new(id.clone(), kind, "A".into(), 0)),
                 };

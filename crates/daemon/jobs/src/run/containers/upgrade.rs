@@ -70,7 +70,7 @@ pub async fn prepare(
     }
     let root = if is_new_image { Some(create_root(node, job, &mut definition).await?) } else { None };
     let storage = root.as_ref().map(|root| root.mounts.file.clone());
-    options.change.container = Some(Box::new(ContainerVersion::new(definition, storage)));
+    options.change.container = Some(Box::new(ContainerVersion { definition, storage }));
     Ok(root)
 }
 

@@ -82,7 +82,7 @@ async fn probe(mut stream: PeerStream) -> io::Result<LinkQuality> {
         }
     };
     tokio::select! {
-        rate = steady_rate(socket.as_fd(), rtt) => Ok(LinkQuality::new(rate?.max(1), rtt)),
+        rate = steady_rate(socket.as_fd(), rtt) => Ok(LinkQuality { bytes_per_second: rate?.max(1), rtt }),
         error = send => Err(error),
     }
 }

@@ -5,6 +5,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll};
 
 use api::{
     ApiError, AttachEvent, AttachInput, CheckpointBegun, Connection, DrainRequest, JobId, JobView, MigrationOptions,
@@ -185,16 +186,23 @@ pub(super) async fn capture(
     reply::<request::Capture>(&mut connection, Ok(view)).await?;
     let request = capture::Request { id: found.id, number, snap_length };
     let mut events = capture::following(Arc::clone(node), found.node, request);
+    forward(connection, |context| events.poll_recv(context)).await
+}
+
+/// Sends events to a client that sends nothing more, until they end or it disconnects.
+async fn forward<E: serde::Serialize>(
+    connection: Connection,
+    mut poll_event: impl FnMut(&mut Context<'_>) -> Poll<Option<E>>,
+) -> io::Result<()> {
     let (mut receiver, mut sender) = connection.split();
     let output = async {
-        while let Some(event) = events.recv().await {
+        while let Some(event) = std::future::poll_fn(&mut poll_event).await {
             sender.send(&event).await?;
         }
         Ok(())
     };
     tokio::select! {
         ended = output => ended,
-        // The client sends nothing more; this notices when it disconnects.
         _ = receiver.receive::<serde_json::Value>() => Ok(()),
     }
 }
@@ -215,18 +223,7 @@ pub(super) async fn drain(
     };
     reply::<request::Drain>(&mut connection, Ok(report)).await?;
     let Some(mut events) = events else { return Ok(()) };
-    let (mut receiver, mut sender) = connection.split();
-    let output = async {
-        while let Some(event) = events.recv().await {
-            sender.send(&event).await?;
-        }
-        Ok(())
-    };
-    tokio::select! {
-        ended = output => ended,
-        // The client sends nothing more; this notices when it disconnects.
-        _ = receiver.receive::<serde_json::Value>() => Ok(()),
-    }
+    forward(connection, |context| events.poll_recv(context)).await
 }
 
 /// Responds with the job's description, then streams the progress of its migration.
