@@ -29,6 +29,14 @@ impl Stack {
     /// Leaves TCP to another implementation. The stack must have no sockets.
     pub fn set_foreign_tcp(&mut self) {
         self.foreign_tcp = Some(Box::default());
+        // A listener's `TCP_DEFER_ACCEPT` keeps a handshake beyond its last SYN-ACK, while the peer counts as connected.
+        // The listener is gone, so such a handshake would now expire. New SYN-ACKs complete it instead.
+        for index in Vec::from_iter(self.half_open.iter().map(|(index, _)| index)) {
+            if let Some(entry) = self.half_open.get_mut(index).filter(|entry| entry.acked) {
+                entry.timeouts = entry.timeouts.min(1);
+                self.half_open_timers.at_latest(index, entry.deadline());
+            }
+        }
     }
 
     /// The half-open connections, whose segments must still reach this stack.

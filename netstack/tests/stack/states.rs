@@ -442,6 +442,23 @@ fn defer_accept_waits_for_data() {
 }
 
 #[test]
+fn a_deferred_handshake_is_completed_after_its_listener_has_left() {
+    for mut wire in Wire::both() {
+        let listener = wire.listen(5);
+        wire.stack.tcp_set(wire.now, listener, netstack::TcpOption::DeferAccept(Duration::from_secs(100))).unwrap();
+        wire.syn(&MSS);
+        wire.send(raw(ACK, 1, 1));
+        assert!(wire.wait(Duration::from_secs(40)).is_empty());
+        wire.stack.discard(listener);
+        wire.stack.set_foreign_tcp();
+        assert_eq!(short(&wire.wait(Duration::from_secs(30))).first(), Some(&(SYN | ACK, 0, 1, 0)));
+        let ack = wire.bytes(&raw(ACK, 1, 1));
+        wire.stack.handle_packet(wire.now, RxPacket { data: &ack, checksum: Checksum::Verify, gso_size: None });
+        assert!(wire.stack.poll_handshake().is_some());
+    }
+}
+
+#[test]
 fn a_smaller_path_is_learned_from_icmp() {
     //= https://www.rfc-editor.org/rfc/rfc1191#section-3
     //= type=test
