@@ -61,8 +61,11 @@ fn a_volume_offers_the_whole_disk_and_takes_about_what_it_uses() {
     let taken_mb = || image.as_ref().and_then(|path| path.metadata().ok()).expect("an image").blocks() >> 11;
     let sh = |script| expect(&fixture, "A", &["exec", "db", "sh", "-ec", script], 0);
 
-    sh("fallocate -l 4G large; test $(stat -fc %a .) -gt $((25 << 18))");
+    sh("fallocate -l 4G large");
     wait_until("the file has its space", || taken_mb() > 4096);
+    // If the file is created during a pass of the guard, it counts twice until the next one.
+    let free_blocks = || sh("stat -fc %a .").trim().parse::<u64>().expect("a number");
+    wait_until("the volume offers the rest of the disk", || free_blocks() > 25 << 18);
     sh("rm large; echo text > small");
     wait_until("the space is returned", || taken_mb() < 400);
     migd(&fixture, "stop db");
