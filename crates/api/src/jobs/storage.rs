@@ -122,6 +122,9 @@ pub struct JobStorage {
     /// Whether its restore must fail if a container's root doesn't get its reserved device number.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub needs_root_devices: bool,
+    /// In a restore: the targets of the other mounts that must have a certain `st_dev`, with that number.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub needed_devices: BTreeMap<String, u64>,
     /// The directories in /run that earlier migrations have found to be the job's.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub run_directories: Vec<crate::migration::FilePath>,
@@ -193,6 +196,7 @@ impl JobStorage {
             ignore_file_identity,
             allow_lock_gap,
             needs_root_devices: _,
+            needed_devices: _,
             run_directories: _,
             image,
             added_images,

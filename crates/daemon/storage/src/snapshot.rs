@@ -50,9 +50,11 @@ pub fn take(
         ..Default::default()
     };
     if let Some(root) = root.filter(|_| !storage.ignore_file_identity) {
+        // A table in memory may list the other files. Those in memory get new numbers in any restore.
+        let mut tables = LockTables::default();
+        dependents::find_in_memory(&root, &storage.mounts, &mut tables);
         // A checkpoint's pause is long anyway, so the leases are listed.
-        let found =
-            dependents::find(&root, &storage.mounts, &files, &mut LockTables::default(), false).dependents.into_iter();
+        let found = dependents::find(&root, &storage.mounts, &files, &mut tables, false).dependents.into_iter();
         snapshot.identities = found
             .filter(|it| it.sign.minor_risk().is_none() && it.sign != Sign::ImageFile)
             .map(|it| it.identity)

@@ -150,6 +150,7 @@ async fn prepare(
         return Err(Reason::Failed(ApiError::new(ErrorKind::Invalid, message)));
     }
     let mut storage = offer.storage.clone();
+    let needed_devices = std::mem::take(&mut storage.needed_devices);
     attach::volumes_mut(&mut storage).for_each(|volume| *volume = volume.moved_to(&node.name));
     let mut definition = offer.definition.clone();
     definition.iter_mut().for_each(|definition| definition.set_storage(&storage));
@@ -182,7 +183,17 @@ async fn prepare(
         .map_err(Reason::Constraint)?;
     gateway::ensure_synced(&node.network).await.map_err(Reason::Failed)?;
     let started = async {
-        let mounts = shim::prepare_mounts(&node.lifecycle, storage).await?;
+        // Another node of this machine holds a volume's device for a moment while it trims its old copy.
+        let deadline = tokio::time::Instant::now() + CLEANUP_TIMEOUT;
+        let mounts = loop {
+            let mounts = shim::prepare_mounts(&node.lifecycle, storage.clone()).await?;
+            match mounts.require_devices(&needed_devices, &offer.spec.name, &node.name) {
+                Ok(()) => break mounts,
+                Err(error) if tokio::time::Instant::now() > deadline => return Err(error),
+                Err(_) => drop(mounts),
+            }
+            tokio::time::sleep(CLEANUP_POLL_INTERVAL * 10).await;
+        };
         let file = JobFile { receive: true, ..shim::job_file(&node.lifecycle, offer.spec.clone(), &offer.record)? };
         let description = Description::of(file, definition, mounts.file.clone());
         // The job still runs on its source, so waiting for the disk adds nothing to the downtime.

@@ -132,11 +132,13 @@ pub async fn for_restore(
         volume.job = Some(*job);
         before.push(stored);
     }
-    // Another mount may take the number between the check below and the restore.
+    // Another mount may take a device number between the check below and the restore.
     let is_in_root =
         |file: &api::FileIdentity| file.mount.and_then(|at| storage.mounts.get(at)).is_some_and(Mount::is_root);
     storage.needs_root_devices = !storage.ignore_file_identity
         && snapshot.identities.iter().any(|file| file.device.is_some() && is_in_root(file));
+    let needed = |file: &api::FileIdentity| Some((storage.mounts.get(file.mount?)?.target.clone(), file.device?));
+    storage.needed_devices = snapshot.identities.iter().filter(|file| !is_in_root(file)).filter_map(needed).collect();
     let mut provided = JobStorage::default();
     let prepared = async {
         for (mount, saved) in storage.mounts.iter_mut().zip(&mut snapshot.storage.mounts) {

@@ -1,6 +1,7 @@
 //! Prepares the mounts that a job's shim sets up on this node. All functions block.
 
-use std::os::unix::fs::PermissionsExt;
+use std::collections::BTreeMap;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use api::{Alias, ApiError, Bind, ErrorKind, JobStorage, Mount, NodeSource, Source, StorageFile};
@@ -25,6 +26,26 @@ pub struct Prepared {
     pub images: Vec<Root>,
     /// Keep the containers' images from being removed until their job names them.
     pub leases: Vec<images::Image>,
+}
+
+impl Prepared {
+    /// Checks that the managed volumes are attached to the [`JobStorage::needed_devices`]. They keep them from now on.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Conflict`] if another loop device has taken such a number.
+    pub fn require_devices(&self, needed: &BTreeMap<String, u64>, job: &str, node: &str) -> Result<(), ApiError> {
+        for Mount { source, target, .. } in &self.file.mounts {
+            if let NodeSource::Ext4(device) | NodeSource::Ext4Part(device, _) = source
+                && let Some(&number) = needed.get(target)
+                && device.metadata().map_err(ApiError::internal)?.rdev() != number
+            {
+                let message =
+                    format!("job {job} depends on the device number of {target}, which is in use on node {node}");
+                return Err(ApiError::new(ErrorKind::Conflict, message).hint("repeat the command"));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Finds the sources of a job's mounts.
@@ -168,5 +189,21 @@ pub fn delete_scratch(node: &Storage, storage: &JobStorage) {
         {
             tracing::warn!(%error, "can't delete a scratch directory");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_on_another_device_than_the_needed_one_is_refused() {
+        let mut prepared = Prepared::default();
+        prepared.file.mounts.push(Mount::new(NodeSource::Ext4("/dev/null".into()), "/data"));
+        let check = |target: &str, minor| {
+            prepared.require_devices(&[(target.to_owned(), rustix::fs::makedev(1, minor))].into(), "db", "B")
+        };
+        assert!(check("/data", 3).is_ok() && check("/other", 5).is_ok());
+        assert_eq!(check("/data", 5).unwrap_err().kind, ErrorKind::Conflict);
     }
 }
