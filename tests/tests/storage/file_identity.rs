@@ -1,7 +1,12 @@
 //! Files keep their inode number, device number and birth time, or the jobs that depend on them don't migrate.
 
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use sys::fs::loop_device::{self, LoopDevice};
 use tests::cli::{assert_says, expect, migd};
 use tests::python::Python;
+use tests::wait::wait_until;
 use tests::{Fixture, Setup};
 
 const REFUSED: i32 = 3;
@@ -35,6 +40,43 @@ fn sqlite_keeps_all_commits_if_the_remedies_are_followed() {
 }
 
 #[test]
+fn a_database_in_memory_prevents_a_checkpoint() {
+    let fixture = Fixture::new();
+    let (mut job, file) = (Python::start(&fixture, "A", "app", &["--tmpfs", "/srv/data"]), fixture.path("app.job"));
+    job.run(&format!("{CONNECT}; db.execute('create table t (n)')"));
+    let checkpoint = ["checkpoint", "app", "-o", &file];
+    assert_says(&expect(&fixture, "B", &checkpoint, REFUSED), &["SQLite database /srv/data/db", "tmpfs"]);
+    expect(&fixture, "B", &[&checkpoint[..], &["--ignore-file-identity"]].concat(), 0);
+    assert_says(&migd(&fixture, &format!("restore {file}"), REFUSED), &["number of /srv/data/db"]);
+    migd(&fixture, &format!("restore {file} --ignore-file-identity"), 0);
+    job.run("db.execute('insert into t values (1)')");
+}
+
+/// Another program attaches the volume's loop device whenever it is free, for a moment.
+#[test]
+fn a_restored_database_never_gets_another_device() {
+    let fixture = Fixture::new();
+    let (mut job, file) = (Python::start(&fixture, "A", "app", &["-v", "data:/srv/data"]), fixture.path("app.job"));
+    job.run(&format!("{CONNECT}; db.execute('create table t (n)')"));
+    let device = "os.minor(os.stat('/srv/data').st_dev)";
+    let (number, other) = (job.run(device).parse().unwrap(), tempfile::tempfile().unwrap());
+    other.set_len(1 << 20).unwrap();
+    for uses in 1..=6 {
+        migd(&fixture, &format!("checkpoint app -o {file}"), 0);
+        wait_until("the device is released", || !loop_device::is_attached(number));
+        let mut restore = fixture.migd("A", &["restore", &file]).spawn().unwrap();
+        for is_attached in [true, false].repeat(uses) {
+            while loop_device::is_attached(number) != is_attached && restore.try_wait().unwrap().is_none() {}
+        }
+        let taken = LoopDevice::attach_direct(other.as_fd(), number, 4096).unwrap();
+        std::thread::sleep(Duration::from_millis(300));
+        drop(taken);
+        assert!(restore.wait().unwrap().success());
+        assert_eq!(job.run(device), number.to_string(), "after {uses} uses of the device");
+    }
+}
+
+#[test]
 fn only_signs_of_dependence_are_refused() {
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "app", &["-v", "/srv/data", "--tmpfs", "/srv/memory"]);
@@ -62,7 +104,7 @@ fn a_database_that_is_opened_during_the_migration_stops_it() {
     job.run(&format!("{CONNECT}; db.execute('create table t (n)'); db.close(); memory = os.urandom(20 << 20)"));
     let mut moving = fixture.migd("A", &["move", "app", "B", "--bandwidth", "8m"]);
     let moving = moving.stderr(std::process::Stdio::piped()).spawn().unwrap();
-    tests::wait::wait_until("the target receives memory", || !fixture.shims("B").is_empty());
+    wait_until("the target receives memory", || !fixture.shims("B").is_empty());
     job.run("db = connect()");
     assert_says(&tests::fixture::text(&moving.wait_with_output().unwrap().stderr), &["SQLite database"]);
     job.run("db.execute('insert into t values (1)')");
@@ -83,7 +125,7 @@ fn a_managed_volume_keeps_birth_times() {
     let images = fixture.lab.control("A").with_file_name("volumes");
     fixture.wait_until_empty("A");
     let check = format!("e2fsck -fn {}/*.img", images.display());
-    tests::wait::wait_until("the stale image is unmounted and intact", || fixture.try_sh("A", &check).status.success());
+    wait_until("the stale image is unmounted and intact", || fixture.try_sh("A", &check).status.success());
 }
 
 #[test]
@@ -91,7 +133,7 @@ fn an_idle_volume_leaves_no_loop_device_for_other_programs() {
     let fixture = Fixture::new();
     let device = migd(&fixture, "run -v data:/srv/data -- stat -c /sys/dev/block/%Hd:%Ld /srv/data", 0);
     assert!(device.starts_with("/sys/dev/block/7:"), "{device}");
-    tests::wait::wait_until("the device is removed", || !std::path::Path::new(device.trim()).exists());
+    wait_until("the device is removed", || !std::path::Path::new(device.trim()).exists());
 }
 
 #[test]

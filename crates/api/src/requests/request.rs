@@ -141,7 +141,7 @@ requests! {
     CheckKernelTcp as "placement/check_kernel_tcp" { node: Option<String> } -> Option<Obstacle>,
     /// [`MigrationEvent`]s follow the response. It passes a connection, on which the client acts as the target shim of
     /// a migration.
-    Checkpoint { job: String } -> CheckpointBegun,
+    Checkpoint { job: String, #[serde(default)] ignore_file_identity: bool } -> CheckpointBegun,
     /// Reads the state that a job's files had at its last checkpoint.
     CheckpointStorage { job: JobId } -> Option<StorageSnapshot>,
     /// Restores a job from a file; the client acts as the source shim of a migration. For `allow_stale_ms`, see

@@ -14,7 +14,7 @@ use volumes::{FileKind, Location, Root, Selection, Status, Storage, StorageError
 use crate::bind_files;
 use crate::bind_files::loan::Fingerprint;
 use crate::copies::{self, devices};
-use crate::files::dependents::{self, Sign};
+use crate::files::dependents::{self, Dependent, Sign};
 use crate::files::job_root::JobRoot;
 use crate::files::lock_tables::LockTables;
 use crate::files::paths;
@@ -30,6 +30,14 @@ type Result<T> = std::result::Result<T, StorageError>;
 /// As syncfs(2).
 pub fn sync(node: &Storage, storage: &JobStorage) -> Result<()> {
     storage.mounts.iter().try_for_each(|mount| open(node, mount)?.map_or(Ok(()), |root| root.sync()))
+}
+
+/// Describes a file in a running job's memory whose identity it depends on. Any restore gives it another.
+pub fn unrestorable(storage: &JobStorage, root: Option<JobRoot>) -> Option<String> {
+    let root = root.filter(|_| !storage.ignore_file_identity)?;
+    let found = dependents::find_in_memory(&root, &storage.mounts, &mut LockTables::default());
+    let Dependent { file, sign, .. } = found.into_iter().find(|it| it.sign.minor_risk().is_none())?;
+    Some(format!("{} {}", sign.describe(), file.path.display()))
 }
 
 /// Records the state of a paused job's volumes, and of the other `files` that it holds.
@@ -50,12 +58,13 @@ pub fn take(
         ..Default::default()
     };
     if let Some(root) = root.filter(|_| !storage.ignore_file_identity) {
-        // A table in memory may list the other files. Those in memory get new numbers in any restore.
+        // This comes first, because a table in memory may list the other files.
         let mut tables = LockTables::default();
-        dependents::find_in_memory(&root, &storage.mounts, &mut tables);
+        let in_memory = dependents::find_in_memory(&root, &storage.mounts, &mut tables);
         // A checkpoint's pause is long anyway, so the leases are listed.
         let found = dependents::find(&root, &storage.mounts, &files, &mut tables, false).dependents.into_iter();
         snapshot.identities = found
+            .chain(in_memory)
             .filter(|it| it.sign.minor_risk().is_none() && it.sign != Sign::ImageFile)
             .map(|it| it.identity)
             .collect();

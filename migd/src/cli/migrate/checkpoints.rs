@@ -38,6 +38,10 @@ pub struct CheckpointArgs {
     /// Include the data of the job's volumes, so that the file can be restored after they have changed or are lost
     #[arg(long)]
     pub volumes: bool,
+    /// Write the checkpoint even if the job recognizes a file in a tmpfs by numbers that a restore changes. `migd restore`
+    /// then needs this option too
+    #[arg(long)]
+    pub ignore_file_identity: bool,
     /// Job name, ID or unique ID prefix
     #[arg(value_name = "JOB")]
     pub job: String,
@@ -83,7 +87,7 @@ pub async fn checkpoint(target: &Target, args: CheckpointArgs) -> anyhow::Result
     let file = Writer::create(volumes.as_ref().map_or(&*args.output, Saving::plain)).with_context(in_file)?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let (begun, mut connection) = client.stream(&request::Checkpoint::new(args.job)).await?;
+    let (begun, mut connection) = client.stream(&request::Checkpoint::new(args.job, args.ignore_file_identity)).await?;
     let CheckpointBegun { job, record, cluster, key } = begun;
     let saved = match connection.take_descriptor() {
         // The checkpoint failed before it started; the events give the reason.

@@ -167,7 +167,7 @@ requests!(enum PeerRequest in std::convert::identity {
     /// The `MigrationEvent`s of a migration to `node`.
     Migrate { id: JobId, node: String, options: MigrationOptions } -> (),
     /// The `MigrationEvent`s of a checkpoint, whose client waits on the requesting node with this ticket.
-    Checkpoint { id: JobId, to: NodeAddress, ticket: u64 } -> (),
+    Checkpoint { id: JobId, to: NodeAddress, ticket: u64, #[serde(default)] ignore_file_identity: bool } -> (),
     /// A checkpoint, from the job's shim to the client with this ticket.
     File { ticket: u64 } -> (),
     /// A migration between the shims, if the offer is accepted.

@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{ApiError, ErrorKind, JobId, MigrationEvent, MigrationOptions, NodeAddress, Reply};
+use api::{ApiError, ErrorKind, JobId, MigrationEvent, MigrationOptions, Reply};
 use cluster_addr::store::StoreError;
 use daemon_cluster::network::{entry, gateway, paths};
 use daemon_cluster::pki::issue;
@@ -261,8 +261,9 @@ async fn serve_requests(
             PeerRequest::Relay { id, from, epoch } => {
                 return relay::serve_relay(&node.jobs, stream, id, from, epoch).await;
             }
-            PeerRequest::Checkpoint { id, to, ticket } => {
-                return serve_checkpoint(node, stream, id, to, ticket).await;
+            PeerRequest::Checkpoint { id, to, ticket, ignore_file_identity } => {
+                let file = Destination::File { at: to, ticket, ignore_file_identity };
+                return serve_checkpoint(node, stream, id, file).await;
             }
             PeerRequest::Storage(arriving) => return receive::take(&node.storage, stream, arriving).await,
             PeerRequest::Standby { id, from, volumes, records } => {
@@ -665,15 +666,9 @@ async fn serve_move(
 }
 
 #[boxed]
-async fn serve_checkpoint(
-    node: &Arc<Daemon>,
-    stream: PeerStream,
-    id: JobId,
-    to: NodeAddress,
-    ticket: u64,
-) -> io::Result<()> {
+async fn serve_checkpoint(node: &Arc<Daemon>, stream: PeerStream, id: JobId, file: Destination) -> io::Result<()> {
     let begun = match locate::local(&node.jobs, id) {
-        Ok(job) => source::depart(&node.migrations, &job, Destination::File { at: to, ticket }).await,
+        Ok(job) => source::depart(&node.migrations, &job, file).await,
         Err(error) => Err(error),
     };
     serve_progress(stream, begun).await

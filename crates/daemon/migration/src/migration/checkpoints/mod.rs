@@ -63,7 +63,7 @@ pub struct Begun {
 /// # Errors
 /// If the checkpoint can't begin. The job is then unaffected.
 #[boxed]
-pub async fn begin(node: &Arc<MigrationContext>, job: &Located) -> Result<Begun, ApiError> {
+pub async fn begin(node: &Arc<MigrationContext>, job: &Located, ignore_file_identity: bool) -> Result<Begun, ApiError> {
     if job.ended {
         return Err(source::has_ended(&job.label()));
     }
@@ -71,10 +71,10 @@ pub async fn begin(node: &Arc<MigrationContext>, job: &Located) -> Result<Begun,
     let record = record.ok_or_else(|| locate::not_found(job.id.as_str()))?;
     let (ticket, mut arrival) = node.waiting_clients().expect()?;
     let mut events = if job.node == node.name {
-        let to = Destination::File { at: node.address(), ticket };
+        let to = Destination::File { at: node.address(), ticket, ignore_file_identity };
         source::depart(node, &locate::local(&node.jobs, job.id)?, to).await?
     } else {
-        let request = request::Checkpoint { id: job.id, to: node.address(), ticket };
+        let request = request::Checkpoint { id: job.id, to: node.address(), ticket, ignore_file_identity };
         super::links::forward::request(&node.members, &node.peers, job, request).await?
     };
     let (sender, receiver) = mpsc::unbounded_channel();
@@ -206,6 +206,26 @@ async fn prepare_files(
     Ok(peers
         .request_without_timeout(target.peer, request::PrepareRestore { id: record.id, snapshot, allow_stale_ms })
         .await?)
+}
+
+/// The obstacle to checkpointing a job that depends on the identity of a file in memory, which no restore keeps.
+///
+/// # Errors
+/// If the job's shim doesn't respond.
+pub(crate) async fn identity_obstacle(
+    node: &Arc<MigrationContext>,
+    job: &LocalJob,
+) -> Result<Option<Obstacle>, ApiError> {
+    let (storage, root, name) = (job.storage(), JobRoot::of(job).await?, &job.file.spec.name);
+    let found = attach::blocking(&node.storage, move |_| Ok(snapshot::unrestorable(&storage, root))).await?;
+    Ok(found.map(|file| {
+        let message =
+            format!("the job depends on the identity of {file}, which is in a tmpfs and would change in a restore");
+        Obstacle::new("file_identity", message).remedy(format!(
+            "keep the file in a managed volume: migd run -v NAME:DIR ...; or accept the risk: migd checkpoint {name} \
+             -o {name}.checkpoint --ignore-file-identity"
+        ))
+    }))
 }
 
 /// Records the state of the volumes and `files` of a job that is paused for a checkpoint.

@@ -109,6 +109,7 @@ pub enum Destination {
         at: NodeAddress,
         /// Identifies the client.
         ticket: u64,
+        ignore_file_identity: bool,
     },
 }
 
@@ -190,8 +191,8 @@ pub async fn depart(
                 }
                 end
             }
-            Destination::File { at, ticket } => {
-                let outcome = migration.move_to_file(&at, ticket).await;
+            Destination::File { at, ticket, ignore_file_identity } => {
+                let outcome = migration.move_to_file(&at, ticket, ignore_file_identity).await;
                 let cause = match &outcome {
                     Ok(outcome) => outcome.obstacles().first().map(|obstacle| obstacle.message.as_str()),
                     Err(error) => Some(error.message.as_str()),
@@ -444,12 +445,20 @@ impl Migration<'_> {
         }
     }
 
-    async fn move_to_file(&self, at: &NodeAddress, ticket: u64) -> Result<MigrationOutcome, ApiError> {
+    async fn move_to_file(
+        &self,
+        at: &NodeAddress,
+        ticket: u64,
+        ignores_identity: bool,
+    ) -> Result<MigrationOutcome, ApiError> {
         if let Err(outdated) = self.job.shim().require_supported().await {
             return Ok(MigrationOutcome::refused(vec![outdated.into()]));
         }
         let record = locate::record(&self.node.store, self.job.id()).await?;
         if let Some(obstacle) = checkpoint_link::obstacle(self.job, &record) {
+            return Ok(MigrationOutcome::refused(vec![obstacle]));
+        }
+        if !ignores_identity && let Some(obstacle) = super::checkpoints::identity_obstacle(self.node, self.job).await? {
             return Ok(MigrationOutcome::refused(vec![obstacle]));
         }
         self.end_writers().await?;

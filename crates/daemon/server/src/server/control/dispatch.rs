@@ -155,7 +155,9 @@ pub(super) async fn serve(
         DaemonRequest::PortForward { job, port } => port_forward::serve_client(node, connection, &job, port).await,
         DaemonRequest::Migrate { job, node: to, options } => streams::migrate(node, connection, &job, &to, options).await,
         DaemonRequest::Drain(request, options) => streams::drain(node, connection, request, options).await,
-        DaemonRequest::Checkpoint { job } => streams::checkpoint(node, connection, &job).await,
+        DaemonRequest::Checkpoint { job, ignore_file_identity } => {
+            streams::checkpoint(node, connection, &job, ignore_file_identity).await
+        }
         DaemonRequest::Restore { request, snapshot, allow_stale_ms } => {
             let begun = checkpoints::restore(&node.migrations, *request, snapshot, allow_stale_ms).await;
             streams::restore(connection, begun).await

@@ -266,12 +266,17 @@ pub(super) async fn restore(
 }
 
 #[boxed]
-pub(super) async fn checkpoint(node: &Arc<Daemon>, mut connection: Connection, selector: &str) -> io::Result<()> {
+pub(super) async fn checkpoint(
+    node: &Arc<Daemon>,
+    mut connection: Connection,
+    selector: &str,
+    ignores_identity: bool,
+) -> io::Result<()> {
     let begin = async {
         let found = locate::find(node, selector).await?;
         let view = describe(node, &found).await?;
         let cluster = node.store.cluster()?.record().id.clone();
-        Ok((view, cluster, checkpoints::begin(&node.migrations, &found).await?))
+        Ok((view, cluster, checkpoints::begin(&node.migrations, &found, ignores_identity).await?))
     };
     let (job, cluster, begun) = match begin.await {
         Ok(begun) => begun,
