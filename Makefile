@@ -30,6 +30,8 @@ TEST_PACKAGES := redis-server redis-tools memcached nginx-light iperf3 curl wrk 
 TEST_PACKAGES += etcd-server iptables nftables bird2 libfaketime gdb openssl iproute2 jq prometheus
 # Programs that make archives.
 TEST_PACKAGES += acl libarchive-tools xz-utils zstd
+# The file systems of the volumes' disks.
+TEST_PACKAGES += btrfs-progs xfsprogs
 # Containers: the transport of images, a reference unpacker, a registry, and the program for --init.
 TEST_PACKAGES += skopeo umoci docker-registry catatonit
 export TEST_PACKAGES

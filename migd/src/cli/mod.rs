@@ -29,14 +29,12 @@ use shared::{failure, output};
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     // `migd init` is PID 1 of a job. It is dispatched first because it must stay small and single-threaded.
-    if std::env::args_os().nth(1).as_deref() == Some(OsStr::new("init")) {
-        return checkpoint::init::main();
-    }
-    if std::env::args_os().nth(1).as_deref() == Some(OsStr::new(node_net::gateway::KEEPER_COMMAND)) {
-        return node_net::gateway::keeper_main();
-    }
-    if std::env::args_os().nth(1).as_deref() == Some(OsStr::new(daemon::relay::COMMAND)) {
-        return daemon::relay::main();
+    match std::env::args_os().nth(1).as_deref().and_then(OsStr::to_str) {
+        Some("init") => return checkpoint::init::main(),
+        Some(node_net::gateway::KEEPER_COMMAND) => return node_net::gateway::keeper_main(),
+        Some(daemon::relay::COMMAND) => return daemon::relay::main(),
+        Some(daemon::guard::COMMAND) => return daemon::guard::main(),
+        _ => {}
     }
     completion::serve(definition);
     let mut line: Vec<OsString> = std::env::args_os().collect();

@@ -57,6 +57,7 @@ pub use daemon_node::node::cluster_file::BOOTSTRAP_FILE;
 pub(crate) use daemon_node::node::cluster_file::ClusterFile;
 pub use daemon_node::topology::Reach;
 pub use daemon_storage::containers::image_store::to_api_error as image_error;
+pub use daemon_storage::disks::guard;
 pub use membership::backup::restore;
 pub use shutdown::stop_jobs;
 pub use startup::{remove_routes, run};

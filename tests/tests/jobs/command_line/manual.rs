@@ -100,7 +100,9 @@ fn is_placeholder(word: &str) -> bool {
 
 fn check(words: &[String], may_be_incomplete: bool) -> Result<(), String> {
     // These are dispatched before the parser runs.
-    if may_be_incomplete && matches!(words, [_, command] if ["init", "gateway", "relay"].contains(&command.as_str())) {
+    if may_be_incomplete
+        && matches!(words, [_, command] if ["init", "gateway", "relay", "guard"].contains(&command.as_str()))
+    {
         return Ok(());
     }
     let Err(error) = migd::cli::parse(words.iter().map(Into::into).collect()) else { return Ok(()) };

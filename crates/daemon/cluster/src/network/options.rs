@@ -53,6 +53,10 @@ pub struct NodeOptions {
     /// node that serves the store: give it to no other node [default: off]
     #[arg(long)]
     pub no_store_backup: bool,
+    /// Allow new managed volumes and containers although the state directory's file system, such as ZFS, can't reserve
+    /// space. They can lose writes if other programs fill it [default: off]
+    #[arg(long)]
+    pub unreserved_volumes: bool,
 }
 
 impl NodeOptions {

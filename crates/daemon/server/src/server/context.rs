@@ -43,7 +43,12 @@ impl Daemon {
         let placement = Arc::new(PlacementContext::new(load.clone()));
         let storage = Arc::new(StorageContext {
             node: node.clone(),
-            volumes: volumes::Storage::new(&node.name, Path::new("/"), &node.paths.volumes()),
+            volumes: volumes::Storage::allowing_unreserved(
+                &node.name,
+                Path::new("/"),
+                &node.paths.volumes(),
+                network.options().unreserved_volumes,
+            ),
             images: Default::default(),
             checkpoint_pauses: Default::default(),
             transfers: Default::default(),

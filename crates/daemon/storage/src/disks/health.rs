@@ -3,11 +3,10 @@
 //! Listings read only the recorded state, so they never wait for a disk. Each loop has a thread of its own, because a
 //! directory on a file server that hangs must not delay the guard of the managed volumes.
 
-use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use api::{JobStorage, StorageHealth};
@@ -18,13 +17,11 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use volumes::{DiskUsage, SpaceGuard, VolumeState};
 
+use super::guard::{Guard, States};
+
 const PERIOD: Duration = Duration::from_secs(1);
-const GUARD_NICE: i32 = -10;
 /// A directory with less free space than this counts as full.
 const FULL_BYTES: u64 = 2 << 20;
-
-/// The states of the mounted managed volumes, by ID.
-type States = HashMap<String, VolumeState>;
 
 /// A disk that the daemon writes to.
 pub struct Disk {
@@ -45,20 +42,18 @@ pub fn disks(paths: &StatePaths) -> Vec<Disk> {
 
 /// Starts the tasks.
 pub fn start(node: &Arc<Node>) {
-    let (mut guard, states) = (SpaceGuard::new(node.paths.volumes()), Arc::<Mutex<States>>::default());
-    let (latest, mut last_error) = (Arc::clone(&states), None::<io::ErrorKind>);
-    let mut tick = move || match guard.tick() {
+    let (paths, states) = (node.paths.clone(), Arc::<Mutex<States>>::default());
+    let (latest, mut guard, mut last_error) = (Arc::clone(&states), None::<Guard>, None::<io::ErrorKind>);
+    let mut tick = move || match &mut guard {
+        Some(guard) => guard.tick(),
+        None => guard.insert(Guard::take_over(&paths)?).tick(),
+    };
+    let adapt = move || match tick() {
         Ok(Some(found)) => *latest.lock() = found,
         Err(error) if last_error.replace(error.kind()) != Some(error.kind()) => {
             tracing::warn!(%error, "can't limit the managed volumes to the disk's free space");
         }
         _ => {}
-    };
-    let prioritize = Once::new();
-    let adapt = move || {
-        // The jobs that the guard must keep ahead of may be taking all CPU time. This applies to the calling thread.
-        prioritize.call_once(|| _ = rustix::process::setpriority_process(None, GUARD_NICE));
-        tick();
     };
     node.tasks.spawn_loop("volume space", repeat(SpaceGuard::PERIOD, Box::new(adapt)));
     let owner = Arc::downgrade(node);

@@ -24,7 +24,7 @@ use crate::files::leases::Leases;
 use crate::files::scan::{self, Item, Selection};
 use crate::files::status::{FileKind, Status};
 use crate::files::tree::{self, DirHandle, proc_path};
-use crate::image::{Image, ImageSpec};
+use crate::image::{Image, ImageSpec, reservation};
 
 /// The subdirectory, a tmpfs, with the [volatile](Location::VOLATILE) scratch directories.
 const MEMORY: &str = "memory";
@@ -58,14 +58,29 @@ pub struct Storage {
     directory: PathBuf,
     locks: Arc<Locks>,
     mounting: Mutex<()>,
+    allows_unreserved: bool,
 }
 
 impl Storage {
     /// Creates the storage of `node`. Absolute paths are resolved beneath `root`. Images, baselines and scratch
     /// directories are kept in `directory`.
     pub fn new(node: &str, root: &Path, directory: &Path) -> Arc<Storage> {
+        Storage::allowing_unreserved(node, root, directory, false)
+    }
+
+    /// As [`Storage::new`]. If it `allows_unreserved`, it also creates images on a disk that can't reserve space for them.
+    pub fn allowing_unreserved(node: &str, root: &Path, directory: &Path, allows_unreserved: bool) -> Arc<Storage> {
         let (node, root, directory) = (node.to_owned(), root.to_owned(), directory.to_owned());
-        Arc::new(Storage { node, root, directory, locks: Arc::default(), mounting: Mutex::default() })
+        let (locks, mounting) = Default::default();
+        Arc::new(Storage { node, root, directory, locks, mounting, allows_unreserved })
+    }
+
+    /// Fails if a new image couldn't keep its writes on a full disk.
+    pub(crate) fn require_reservations(&self) -> Result<()> {
+        if self.allows_unreserved {
+            return Ok(());
+        }
+        reservation::require(self.own_directory()).at(|| self.directory.clone())
     }
 
     /// Waits for exclusive use of a volume, and [ends its writers](Storage::end_writers).
@@ -194,7 +209,10 @@ impl Storage {
                 self.mount_memory().and_then(|()| create_private_dir(&path))
             }
             Location::Scratch(_) => create_private_dir(&path),
-            Location::Image(spec) => create_private_dir(&self.directory).and_then(|()| Image::create(&path, spec)),
+            Location::Image(spec) => {
+                self.require_reservations()?;
+                create_private_dir(&self.directory).and_then(|()| Image::create(&path, spec))
+            }
         };
         created.at(|| path.clone())?;
         self.open(location)?.ok_or(io::ErrorKind::NotFound).at(|| path)

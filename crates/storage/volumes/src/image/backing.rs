@@ -8,10 +8,12 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
 use rustix::fs::{Advice, FallocateFlags};
 use rustix::io::Errno;
+use sys::fs::extents;
 
 use super::disk::DiskUsage;
 use crate::files::tree::proc_path;
@@ -248,9 +250,15 @@ impl Backing {
 }
 
 fn allocate(image: &File, blocks: Range<u64>) -> io::Result<()> {
-    let (at, length) = (blocks.start * BLOCK_BYTES, (blocks.end - blocks.start) * BLOCK_BYTES);
-    match rustix::fs::fallocate(image, FallocateFlags::KEEP_SIZE, at, length) {
+    let bytes = blocks.start * BLOCK_BYTES..blocks.end * BLOCK_BYTES;
+    let fill = |at: &Range<u64>| rustix::fs::fallocate(image, FallocateFlags::KEEP_SIZE, at.start, at.end - at.start);
+    match fill(&bytes) {
         Err(Errno::OPNOTSUPP) => Ok(()),
+        // XFS wants room for the whole range, also for the parts that have their blocks.
+        Err(Errno::NOSPC) => {
+            let present = extents::allocated(image.as_fd(), bytes.clone())?;
+            Ok(without(bytes, &present).iter().try_for_each(fill)?)
+        }
         result => Ok(result?),
     }
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use sys::fs::loop_device::LoopDevice;
 
 use super::disk::DiskUsage;
+use super::reservation;
 
 /// The search path for e2fsprogs and util-linux.
 pub(crate) const PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
@@ -65,6 +66,7 @@ pub(crate) fn grow_copy(path: &Path) -> io::Result<()> {
         return Err(rustix::io::Errno::NOSPC.into());
     }
     let replace = || {
+        reservation::create(&copy)?;
         run(Command::new("cp").args(["--reflink=auto", "--sparse=always", "--"]).arg(path).arg(&copy))?;
         run(Command::new("resize2fs").arg("-f").arg(&copy))?;
         File::open(&copy)?.sync_all()?;

@@ -14,6 +14,7 @@
 //! | [`birth_times`] | sets the birth times of its files |
 //! | [`growth`] | grows its file system |
 //! | [`backing`] | allocates the disk blocks that it uses or will use next |
+//! | [`reservation`] | whether its disk can do that |
 //! | [`space`] | limits it to its disk's free space |
 //! | [`disk`] | the usage of that disk |
 
@@ -21,6 +22,7 @@ pub(crate) mod backing;
 pub(crate) mod birth_times;
 pub(crate) mod disk;
 pub(crate) mod growth;
+pub(crate) mod reservation;
 pub(crate) mod space;
 
 use std::collections::BTreeSet;
@@ -28,7 +30,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -374,7 +376,7 @@ fn format(path: &Path, spec: &ImageSpec) -> io::Result<()> {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{id:?} is not a valid volume id")));
     }
     let uuid = format!("{}-{}-{}-{}-{}", &id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]);
-    let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    let file = reservation::create(path)?;
     file.set_len(spec.size_bytes)?;
     // The journal takes its space from the start, and a node may have hundreds of images.
     let journal_mb = (spec.size_bytes >> 26).clamp(4, 32);

@@ -64,6 +64,9 @@ impl ExaminedTree {
     pub fn examine_locked(storage: &Storage, spec: TreeSpec, lock: Option<Lock>) -> Result<(ExaminedTree, Examined)> {
         let is_single = matches!(spec.selection, Selection::Files(_));
         let (root, scanned) = (storage.open(&spec.location)?, Time::now());
+        if root.is_none() && matches!(spec.location, Location::Image(_)) {
+            storage.require_reservations()?;
+        }
         let items = root.as_ref().map_or(Ok(Vec::new()), |root| root.scan(&spec.selection))?;
         let outer = match &spec.location {
             Location::Directory(_) => storage.look_up(&storage.path(&spec.location)?)?.space,

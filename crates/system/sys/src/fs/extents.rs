@@ -43,18 +43,31 @@ struct Map {
 /// # Errors
 /// As ioctl_fiemap(2).
 pub fn preallocated(file: BorrowedFd<'_>) -> io::Result<Vec<Range<u64>>> {
+    list(file, 0..u64::MAX, FIEMAP_EXTENT_UNWRITTEN)
+}
+
+/// The byte ranges that have blocks and overlap `range`. Empty if the file system doesn't report extents.
+///
+/// # Errors
+/// As ioctl_fiemap(2).
+pub fn allocated(file: BorrowedFd<'_>, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+    list(file, range, 0)
+}
+
+/// The merged extents in a range that have all these flags.
+fn list(file: BorrowedFd<'_>, Range { mut start, end }: Range<u64>, flags: u32) -> io::Result<Vec<Range<u64>>> {
     let mut ranges: Vec<Range<u64>> = Vec::new();
-    let mut start = 0;
-    loop {
+    while start < end {
         let extents = [Extent::default(); BATCH];
-        let mut map = Map { start, length: u64::MAX, flags: 0, mapped: 0, count: BATCH as u32, reserved: 0, extents };
+        let mut map =
+            Map { start, length: end - start, flags: 0, mapped: 0, count: BATCH as u32, reserved: 0, extents };
         // SAFETY: the kernel writes the header of `map` and at most `count` extents after it.
         match check(unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_FIEMAP, &raw mut map) }) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EOPNOTSUPP | libc::ENOTTY)) => return Ok(ranges),
             result => result?,
         };
         let found = &map.extents[..BATCH.min(map.mapped as usize)];
-        for extent in found.iter().filter(|extent| extent.flags & FIEMAP_EXTENT_UNWRITTEN != 0) {
+        for extent in found.iter().filter(|extent| extent.flags & flags == flags) {
             match ranges.last_mut() {
                 Some(last) if last.end == extent.logical => last.end += extent.length,
                 _ => ranges.push(extent.logical..extent.logical + extent.length),
@@ -62,9 +75,10 @@ pub fn preallocated(file: BorrowedFd<'_>) -> io::Result<Vec<Range<u64>>> {
         }
         match found.last() {
             Some(last) if last.flags & FIEMAP_EXTENT_LAST == 0 => start = last.logical + last.length,
-            _ => return Ok(ranges),
+            _ => break,
         }
     }
+    Ok(ranges)
 }
 
 /// Starts writing a file's dirty pages to the disk.

@@ -1,6 +1,6 @@
 //! Disk space that is held for the writes that volumes have accepted when their disk fills up.
 //!
-//! The file has no name, so its space becomes free when the daemon exits and can no longer release it.
+//! The file has no name, so its space becomes free when the guard exits and can no longer release it.
 
 use std::fs::File;
 use std::io;

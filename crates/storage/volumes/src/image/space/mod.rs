@@ -43,6 +43,9 @@ const LARGE_DEBT_BYTES: u64 = 16 << 20;
 /// starts its own writeback after 30 seconds.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
 const QUIET_TIMEOUT: Duration = Duration::from_secs(10);
+/// For this long after the disk was full, the program that has filled it may take any free space again. So the volumes that
+/// were waiting for room are offered only their runways.
+const CONTESTED_PERIOD: Duration = Duration::from_secs(1);
 
 /// Guards the mounted images of one directory, including those that an earlier process has mounted.
 #[derive(Debug)]
@@ -115,8 +118,7 @@ impl SpaceGuard {
         if room >= METADATA_BYTES {
             self.full_since = None;
             let (disk, active) = (DiskUsage::of(&self.directory)?, self.volumes().filter(|it| it.is_active()).count());
-            // On tmpfs a runway would take memory.
-            let unused = if disk.is_in_memory { 0 } else { disk.available_bytes.saturating_sub(disk.margin_bytes()) };
+            let unused = disk.available_bytes.saturating_sub(disk.margin_bytes());
             self.each(|volume| volume.pave(unused / active.max(1) as u64));
             let room = self.limit()?;
             return self.resize_ballast(room);
@@ -197,6 +199,11 @@ impl SpaceGuard {
         let (disk, debt) = (DiskUsage::of(&self.directory)?, self.debt_bytes());
         let unused = disk.available_bytes.saturating_sub(disk.margin_bytes());
         self.each(|volume| {
+            if unused < METADATA_BYTES {
+                volume.disk_full_at = Some(Instant::now());
+            } else if volume.disk_full_at.is_some_and(|at| at.elapsed() < CONTESTED_PERIOD) {
+                return volume.limit(volume.lead_bytes(0).saturating_sub(debt));
+            }
             let lead = if unused < METADATA_BYTES { 0 } else { volume.lead_bytes(disk.margin_bytes()) };
             volume.limit((unused + lead).saturating_sub(debt))
         });

@@ -56,6 +56,8 @@ struct Usage {
 pub(super) struct Mounted {
     /// The volume's ID.
     pub id: String,
+    /// When its disk was last found full.
+    pub disk_full_at: Option<Instant>,
     image: PathBuf,
     /// The name of the loop device.
     name: PathBuf,
@@ -106,6 +108,7 @@ impl Mounted {
         let is_new = defaults.contains(&reserved);
         let mut mounted = Mounted {
             id: id.to_owned(),
+            disk_full_at: None,
             image,
             name: name.to_owned(),
             device: source.metadata()?.rdev(),

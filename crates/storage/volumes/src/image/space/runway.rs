@@ -11,7 +11,7 @@
 //! runway         --              ---- ------- ------- -------          one with much unwritten data
 //! ```
 //!
-//! The groups of the latest allocations come first. The other groups in use get a runway as far as a budget allows.
+//! The groups of the latest allocations come first. The other groups in use get a runway as far as the disk has room.
 //! Blocks outside the runway are returned to the disk with `FITRIM`, which never touches a block in use.
 
 use std::cmp::Reverse;
@@ -108,19 +108,20 @@ impl Runway {
     pub fn plan(&mut self, length: u64, budget: u64, now: Instant) {
         let reach = length.min(GROUP_BLOCKS);
         self.allows_for_skips = budget >= 8 * CHUNK_BLOCKS;
-        let in_use = self.groups.iter().filter(|track| track.group.has_block_bitmap);
-        let used: u64 = in_use.map(|track| GROUP_BLOCKS.saturating_sub(track.group.free_blocks)).sum();
-        let mut left = budget.min(2 * length + 6 * reach + used / 8);
+        let mut left = budget;
         let empty = Vec::from_iter((0..self.groups.len()).filter(|index| self.groups[*index].group.is_empty()));
         // ext4 skips a group that another CPU is searching.
         let count = usize::try_from(length.div_ceil(GROUP_BLOCKS) + 1).unwrap_or(usize::MAX);
         let mut is_wanted = vec![false; self.groups.len()];
+        let mut covered = 0;
         let (likely, others) = if length == 0 { Default::default() } else { self.goals(now) };
         for (goal, is_likely) in likely.into_iter().map(|it| (it, true)).chain(others.into_iter().map(|it| (it, false)))
         {
-            let following = empty[empty.partition_point(|index| *index < goal)..].iter().take(count);
-            for &index in std::iter::once(&goal).chain(following) {
-                let track = &self.groups[index];
+            let following = &empty[empty.partition_point(|index| *index < goal)..];
+            let last = following.get(count - 1).copied().unwrap_or(self.groups.len() - 1);
+            // The other goals are in order, so their stretches overlap.
+            let first = if is_likely { goal } else { goal.max(std::mem::replace(&mut covered, last)) };
+            for (index, track) in self.groups.iter().enumerate().take(last + 1).skip(first) {
                 let cost = if is_likely { track.cost(reach).min(reach) } else { track.cost(reach) };
                 if !is_wanted[index] && cost <= left {
                     (is_wanted[index], left) = (true, left - cost);
@@ -149,7 +150,8 @@ impl Runway {
             indexes().find(|index| self.groups[*index].group.free_inodes > 0).unwrap_or(0) / FLEX_GROUPS * FLEX_GROUPS;
         let at = likely.len().min(1);
         likely.splice(at..at, indexes().skip(first).take(2));
-        (likely, indexes().filter(|index| !self.groups[*index].group.is_empty()).collect())
+        let has_data = |group: &Group| group.has_block_bitmap && !group.is_empty();
+        (likely, indexes().filter(|index| has_data(&self.groups[*index].group)).collect())
     }
 
     /// Allocates what the plan has added.
@@ -230,7 +232,8 @@ mod tests {
     /// Groups with inodes to spare: `#` is full, `+` half full, and `.` empty.
     fn groups(picture: &str) -> Vec<Group> {
         let free = |group| GROUP_BLOCKS * "#+.".find(group).unwrap() as u64 / 2;
-        picture.chars().map(|group| Group { free_blocks: free(group), free_inodes: 1, ..Group::default() }).collect()
+        let group = |free_blocks| Group { free_blocks, free_inodes: 1, has_block_bitmap: true, ..Group::default() };
+        picture.chars().map(free).map(group).collect()
     }
 
     /// Plans after a change of the groups, and marks those with a runway.
@@ -251,6 +254,12 @@ mod tests {
         assert_eq!(planned(picture, picture, GROUP_BLOCKS / 2, u64::MAX), "- ---    ---    ");
         assert_eq!(planned(picture, picture, 3 * GROUP_BLOCKS, u64::MAX), "- -----  -----  ");
         assert_eq!(planned(picture, picture, 0, u64::MAX).trim(), "");
+    }
+
+    #[test]
+    fn it_covers_all_groups_of_a_fragmented_volume() {
+        let picture = "++++++++++++....";
+        assert_eq!(planned(picture, picture, 100, u64::MAX), "--------------  ");
     }
 
     #[test]
