@@ -12,6 +12,7 @@ pub mod allocator;
 mod auxiliary;
 mod generated_files;
 pub(crate) mod protocol;
+mod spares;
 mod subreaper;
 mod sysfs;
 
@@ -23,6 +24,7 @@ use std::process::ExitCode;
 
 use checkpoint_model::exit_status::{ExitStatus, Root};
 use sys::fd::epoll::{Epoll, Events, Interest};
+use sys::namespaces::mounts::Attributes;
 use sys::namespaces::{self, Namespaces};
 use sys::process::seccomp::Listener;
 use sys::{Pid, process};
@@ -194,6 +196,8 @@ fn run(channels: &Channels) -> Result<(), Failure> {
 
 /// Replaces the parts of the node's file systems that a job must not see.
 fn cover_node(begin: &Begin) -> Result<(), Failure> {
+    let attributes = Attributes::NO_SUID | Attributes::NO_DEVICES | Attributes::NO_EXEC;
+    spares::mount("proc", "/proc", attributes).map_err(during("mounting a spare /proc"))?;
     namespaces::mount_virtual("proc", Path::new("/proc"), "").map_err(during("mounting /proc"))?;
     if let Err(error) = sysfs::mount() {
         // Not fatal: the job then finds the node's network interfaces in /sys.
