@@ -200,6 +200,13 @@ impl Fixture {
         *found.first().unwrap_or_else(|| panic!("node {node} has no daemon"))
     }
 
+    /// The PIDs of the processes that guard a node's volumes while its daemon is down.
+    #[must_use]
+    pub fn deputies(&self, node: &str) -> Vec<u32> {
+        let volumes = self.lab.names().state(node).join("volumes");
+        processes::with_argument(|argument| argument == volumes.as_os_str().as_encoded_bytes())
+    }
+
     /// The PIDs of the shims on a node.
     ///
     /// # Panics

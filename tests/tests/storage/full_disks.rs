@@ -143,13 +143,20 @@ fn a_job_whose_volume_is_missing_is_shown_as_waiting() {
     await_output(&fixture, "ps", "running");
 }
 
+/// Kills node A's daemon and its deputy, so that nothing limits its volumes.
+fn kill_guards(fixture: &mut Fixture) {
+    wait_until("the daemon has a deputy", || !fixture.deputies("A").is_empty());
+    fixture.lab.kill_daemon("A").expect("it was running");
+    fixture.deputies("A").into_iter().for_each(tests::processes::kill);
+}
+
 #[test]
-fn a_restart_repairs_a_volume_that_failed_while_the_daemon_was_down() {
+fn a_restart_repairs_a_volume_that_failed_without_its_guard() {
     let mut fixture = lab();
     in_volume(&fixture, "echo kept > file; sync -f .").expect("there is room");
     let jobs: Vec<api::JobView> = serde_json::from_str(&migd(&fixture, "ps --json")).expect("a listing");
     let volume = PathBuf::from(format!("/proc/{}/root/mnt", jobs[0].pid.expect("it runs")));
-    fixture.lab.kill_daemon("A").expect("it was running");
+    kill_guards(&mut fixture);
     // This takes the blocks that were allocated ahead.
     assert!(
         Command::new("fallocate").args(["-l", "1G"]).arg(volume.join("large")).status().expect("it starts").success()
@@ -177,7 +184,7 @@ fn data_that_is_dropped_at_writeback_is_reported() {
     let jobs: Vec<api::JobView> = serde_json::from_str(&migd(&fixture, "ps --json")).expect("a listing");
     let path = format!("/proc/{}/root/mnt/file", jobs[0].pid.expect("it runs"));
     let mut file = File::options().append(true).open(path).expect("it exists");
-    fixture.lab.kill_daemon("A").expect("it was running");
+    kill_guards(&mut fixture);
     wait_until("a writeback fails", || {
         fill(&fixture, "A");
         file.write_all(&vec![1; 1 << 20]).and_then(|()| file.sync_data()).is_err()

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FallocateFlags, fallocate};
 use tests::cli::{assert_says, expect, migd_on, output as migd};
 use tests::wait::wait_until;
-use tests::{Fixture, Setup, processes, repetitions};
+use tests::{Fixture, Setup, repetitions};
 
 const PROGRAM: &str = include_str!("../../programs/kept_writes.py");
 
@@ -83,18 +83,16 @@ fn a_program_that_keeps_taking_all_free_space_costs_no_write() {
 #[test]
 fn no_write_is_lost_while_the_daemon_is_down() {
     let mut fixture = Fixture::with_nodes(1);
-    let directory = fixture.lab.names().state("A").join("volumes");
-    let deputies = || processes::with_argument(|word| word == directory.as_os_str().as_encoded_bytes());
     start(&fixture, "job", &["stream", "writeback"]);
-    wait_until("the daemon has a deputy", || deputies().len() == 1);
-    let first = deputies();
+    wait_until("the daemon has a deputy", || fixture.deputies("A").len() == 1);
+    let first = fixture.deputies("A");
     fixture.lab.kill_daemon("A").expect("it runs");
     fill_repeatedly(&fixture, 0, || true);
     fixture.rejoin("A");
-    wait_until("the new daemon has taken over", || deputies().len() == 1 && deputies() != first);
+    wait_until("the new daemon has taken over", || fixture.deputies("A").len() == 1 && fixture.deputies("A") != first);
     finish(&fixture, "job");
     fixture.lab.kill_daemon("A").expect("it runs");
-    wait_until("no process is left without a volume", || deputies().is_empty());
+    wait_until("no process is left without a volume", || fixture.deputies("A").is_empty());
 }
 
 #[test]
