@@ -76,6 +76,8 @@ pub(crate) struct Group {
     pub has_block_bitmap: bool,
     /// The inodes at the end of the table that were never used.
     pub unused_inodes: u64,
+    /// Whether more of it is in use than its tables. Only [`Backing::groups`] sets this.
+    pub has_data: bool,
 }
 
 impl Group {
@@ -90,6 +92,7 @@ impl Group {
             free_inodes: number(&bytes[0xe..0x10]),
             has_block_bitmap: number(&bytes[0x12..0x14]) & BLOCK_UNINIT == 0,
             unused_inodes: number(&bytes[0x1c..0x1e]),
+            has_data: false,
         }
     }
 
@@ -158,7 +161,12 @@ impl Backing {
     }
 
     pub fn groups(&self, source: &File) -> io::Result<Vec<Group>> {
-        Ok(self.descriptors(source)?.iter().map(Group::parse).collect())
+        let parse = |(index, descriptor)| {
+            let group = Group::parse(descriptor);
+            let room = || self.data_blocks(index).iter().map(|range| range.end - range.start).sum();
+            Group { has_data: !group.is_empty() && group.free_blocks + BACKUP_BLOCKS_MAX < room(), ..group }
+        };
+        Ok((0..).zip(&self.descriptors(source)?).map(parse).collect())
     }
 
     /// The free extents of a group.

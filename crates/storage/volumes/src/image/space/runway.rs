@@ -150,8 +150,7 @@ impl Runway {
             indexes().find(|index| self.groups[*index].group.free_inodes > 0).unwrap_or(0) / FLEX_GROUPS * FLEX_GROUPS;
         let at = likely.len().min(1);
         likely.splice(at..at, indexes().skip(first).take(2));
-        let has_data = |group: &Group| group.has_block_bitmap && !group.is_empty();
-        (likely, indexes().filter(|index| has_data(&self.groups[*index].group)).collect())
+        (likely, indexes().filter(|index| self.groups[*index].group.has_data).collect())
     }
 
     /// Allocates what the plan has added.
@@ -232,7 +231,12 @@ mod tests {
     /// Groups with inodes to spare: `#` is full, `+` half full, and `.` empty.
     fn groups(picture: &str) -> Vec<Group> {
         let free = |group| GROUP_BLOCKS * "#+.".find(group).unwrap() as u64 / 2;
-        let group = |free_blocks| Group { free_blocks, free_inodes: 1, has_block_bitmap: true, ..Group::default() };
+        let group = |free_blocks| Group {
+            free_blocks,
+            free_inodes: 1,
+            has_data: free_blocks < GROUP_BLOCKS,
+            ..Group::default()
+        };
         picture.chars().map(free).map(group).collect()
     }
 
