@@ -457,15 +457,6 @@ def child_with_another_exit_signal():
 
 
 @state
-def cpu_time():
-    begin = time.process_time()
-    while time.process_time() < begin + 0.15:
-        pass
-    yield
-    print(time.process_time() > 0.15)
-
-
-@state
 def memory_deny_write_execute():
     child = fork(pause_for_ever)
     os.kill(child, signal.SIGKILL)

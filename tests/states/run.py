@@ -12,7 +12,7 @@ import time
 import traceback
 
 MODULES = ["processes", "sessions", "signals", "timers", "files", "deleted", "descriptors", "unix", "ipc", "memory", "calls", "network",
-           "namespaces", "terminals", "options", "exited"]
+           "namespaces", "terminals", "options", "exited", "accounts"]
 
 
 def states(name):

@@ -58,7 +58,6 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("processes.child_that_was_continued", "the WCONTINUED notification is not repeated"),
     ("processes.debugger", "a traced process can't be moved"),
     ("processes.keyring", "keys are not copied"),
-    ("processes.cpu_time", "CPU time restarts from zero"),
     ("processes.traced_child", "a traced process can't be moved"),
     ("processes.traced_child_that_runs", "the same"),
     ("sessions.orphan_whose_session_is_out_of_reach", "no order of forks and exits recreates it"),

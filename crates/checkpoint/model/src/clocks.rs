@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::image::accounts::TICK_NS;
+
 /// Clock readings inside the job's time namespace, in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Clocks {
@@ -27,9 +29,11 @@ impl ClockOffsets {
     ///
     /// The caller should add the possible transfer delay to the readings: a clock may jump forward, but never back.
     pub fn continuing(clocks: Clocks) -> ClockOffsets {
+        let boottime_ns = clocks.boottime_ns - sys::process::clock_ns(sys::libc::CLOCK_BOOTTIME);
         ClockOffsets {
             monotonic_ns: clocks.monotonic_ns - sys::process::clock_ns(sys::libc::CLOCK_MONOTONIC),
-            boottime_ns: clocks.boottime_ns - sys::process::clock_ns(sys::libc::CLOCK_BOOTTIME),
+            // Start times in the job then differ from those outside by a whole number of ticks.
+            boottime_ns: boottime_ns.saturating_add((-boottime_ns).rem_euclid(TICK_NS)),
         }
     }
 }

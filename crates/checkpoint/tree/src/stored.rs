@@ -15,6 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_bytes::ByteBuf;
 use sys::process::XstateComponent;
 
+use crate::accounting::OfferedCode;
 use crate::files::tmpfs::OfferedTmpfs;
 use crate::preflight::machine::Machine;
 use crate::preflight::offer::{Offer, ProcessSummary, Settled};
@@ -95,6 +96,8 @@ struct Details {
     labels: Option<RequiredLabels>,
     libraries: Loaded,
     settings: OfferedSettings,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    code: Option<OfferedCode>,
 }
 
 impl Serialize for Offer {
@@ -112,7 +115,7 @@ impl<'de> Deserialize<'de> for Offer {
 impl From<StoredOffer> for Offer {
     fn from(stored: StoredOffer) -> Offer {
         let StoredOffer { kernel, vdso, cpu_features, hidden_cpu_features, xstate_features, .. } = stored;
-        let Details { boot_id, identities, others, stopped_ns, settled, labels, libraries, settings } =
+        let Details { boot_id, identities, others, stopped_ns, settled, labels, libraries, settings, code } =
             stored.file_details;
         let compared = stored.files.into_iter().map(|ComparedFile { path, size, modified_ns, content, is_mapped }| {
             let (role, identity) = (if is_mapped { Role::Mapped } else { Role::Read }, identities.get(&path).cloned());
@@ -138,6 +141,7 @@ impl From<StoredOffer> for Offer {
             clocks: stored.clocks,
             stopped_ns,
             timer_ids: stored.timer_ids,
+            code,
             labels,
             settings,
             files: compared.chain(written).chain(others).collect(),
@@ -165,6 +169,7 @@ impl From<Offer> for StoredOffer {
             clocks,
             stopped_ns,
             timer_ids,
+            code,
             labels,
             settings,
             files: offered,
@@ -173,7 +178,8 @@ impl From<Offer> for StoredOffer {
             settled,
             tmpfs,
         } = offer;
-        let mut details = Details { boot_id, stopped_ns, settled, labels, libraries, settings, ..Details::default() };
+        let mut details =
+            Details { boot_id, stopped_ns, settled, labels, libraries, settings, code, ..Details::default() };
         let (mut files, mut written) = (Vec::new(), Vec::new());
         for file in offered {
             let OfferedFile { role, size, modified_ns, content, .. } = file;

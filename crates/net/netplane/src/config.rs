@@ -2,6 +2,9 @@
 
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
+use std::sync::mpsc::Sender;
+
+use sys::process::seccomp::Notification;
 
 use sys::net::multicast::MulticastSocket;
 
@@ -29,6 +32,8 @@ pub struct NetConfig {
     pub site: CaptureSite,
     /// The job's user and group ID, for the rules of the node's firewall that match a socket's owner.
     pub owner: (u32, u32),
+    /// Receives the calls of clock_gettime(2), getrusage(2) and times(2), if the caller has added them to the filter.
+    pub usage_calls: Option<Sender<Notification>>,
 }
 
 impl Default for NetConfig {
@@ -39,6 +44,7 @@ impl Default for NetConfig {
             namespace: None,
             init_pid: None,
             eth0: None,
+            usage_calls: None,
             multicast: Vec::new(),
             site: CaptureSite::default(),
             owner: (0, 0),

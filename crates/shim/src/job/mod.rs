@@ -118,10 +118,12 @@ pub struct JobEnvironment {
 }
 
 impl JobEnvironment {
-    /// Creates the namespaces, the TUN device and the job's interfaces. No routes are added yet.
+    /// Creates the namespaces, the TUN device and the job's interfaces. No routes are added yet. A job that arrives has
+    /// `clocks`, and the `code` of its offer.
     pub fn create(
         shared: &Shared,
         clocks: Option<checkpoint::ClockOffsets>,
+        code: Option<&checkpoint::accounting::OfferedCode>,
         engine: TcpEngine,
     ) -> anyhow::Result<JobEnvironment> {
         let file = &shared.file;
@@ -131,7 +133,7 @@ impl JobEnvironment {
             addresses: file.addresses(),
             hidden: hidden(&file.control),
             clock_offsets: clocks,
-            filter: Some(filter),
+            filter: Some(code.map(|code| code.extend_filter(&filter)).unwrap_or(filter)),
         };
         let storage = mounts::read(shared)?;
         let mounts = mounts::list(&storage, None)?;
@@ -198,6 +200,7 @@ impl JobEnvironment {
             namespace: Some(self.sandbox.net_namespace().try_clone_to_owned()?),
             init_pid: Some(self.sandbox.init_pid().as_raw()),
             eth0: Some(self.eth0.try_clone()?),
+            usage_calls: None,
             multicast: if shared.file.spec.isolation.multicast { self.links.multicast()? } else { Vec::new() },
             owner: shared.file.spec.user.as_ref().map_or((0, 0), |user| (user.uid, user.gid)),
             site: CaptureSite { node: shared.file.node.name.clone(), device: self.links.device().to_string() },
@@ -238,7 +241,7 @@ impl Announced {
 
 /// Starts the job's program.
 pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
-    let environment = JobEnvironment::create(shared, None, shared.tcp_engine()?)?;
+    let environment = JobEnvironment::create(shared, None, None, shared.tcp_engine()?)?;
     let config = environment.net_config(shared)?;
     let JobEnvironment { sandbox, mut links, tun, listener, eth0: _, engine } = environment;
     let user = shared.file.spec.user.as_ref();

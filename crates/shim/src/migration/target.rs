@@ -213,14 +213,17 @@ impl<'a> Greeting<'a> {
         let storage = crate::mounts::read(shared)?.storage;
         shared.containers.lock().inode_ranges =
             containers.inode_ranges.arriving(&storage, claim.source == api::IN_FILE);
-        let mut environment = JobEnvironment::create(shared, Some(clocks), shared.tcp_engine()?)?;
+        let mut environment =
+            JobEnvironment::create(shared, Some(clocks), process.code.as_ref(), shared.tcp_engine()?)?;
         environment.expect_containers(shared, &containers)?;
         for (name, _) in containers.added {
             let path = shared.paths.output_of(Some(&name));
             output.add(name, Log::create(&path, 0).with_context(|| format!("can't create {}", path.display()))?);
         }
         let tree = checkpoint::Target::create(&mut environment.sandbox, &process)?;
-        let config = environment.net_config(shared)?;
+        let mut config = environment.net_config(shared)?;
+        config.usage_calls =
+            Some(checkpoint::accounting::serve(&environment.sandbox, environment.listener.try_clone()?)?);
         let JobEnvironment { sandbox, links, tun, listener, eth0: _, engine } = environment;
         let parts = Parts { config, links, tun, listener, arrival: engine.expect()?, output, origin };
         let sections = Sections::new(sys::proc::available_memory());

@@ -1,8 +1,11 @@
 //! Runs code in a temporary thread, so that changes to per-thread state such as namespaces don't affect the caller.
 
 use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::{self, JoinHandle};
+
+use crate::errno::check;
 
 /// Runs `work` in a new thread with this name, and waits for it.
 ///
@@ -21,6 +24,30 @@ fn wait_for(name: &str, work: &mut (dyn FnMut() + Send)) -> io::Result<()> {
         let thread = thread::Builder::new().name(name.into()).spawn_scoped(scope, work)?;
         thread.join().map_err(|_| io::Error::other(format!("the thread {name:?} panicked")))
     })
+}
+
+/// Starts a thread with a descriptor table of its own, which has only the standard streams and `kept`. The descriptor is
+/// then closed when that thread and those that it starts have exited. `work` must neither use nor own any other.
+///
+/// # Errors
+/// If the thread or its table can't be created.
+pub fn spawn_with_own_table(name: &str, kept: OwnedFd, work: impl FnOnce(OwnedFd) + Send + 'static) -> io::Result<()> {
+    let (number, (report, result)) = (kept.as_raw_fd(), mpsc::channel());
+    let close = |first: i32, last: u32| {
+        // SAFETY: the table is unshared first, so the other threads keep their descriptors.
+        check(unsafe { libc::close_range(first.cast_unsigned(), last, libc::CLOSE_RANGE_UNSHARE.cast_signed()) })
+    };
+    thread::Builder::new().name(name.into()).spawn(move || {
+        let below = || if number > 3 { close(3, number.cast_unsigned() - 1) } else { Ok(0) };
+        let closed = close(number + 1, u32::MAX).and_then(|_| below()).map(drop);
+        // SAFETY: `kept` owns this number in the former table only, and stayed open until it was copied.
+        let own = closed.is_ok().then(|| unsafe { OwnedFd::from_raw_fd(number) });
+        let _ = report.send(closed);
+        if let Some(own) = own {
+            work(own);
+        }
+    })?;
+    result.recv().map_err(io::Error::other)?
 }
 
 type Work = Box<dyn FnOnce() + Send>;

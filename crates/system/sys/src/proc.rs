@@ -205,6 +205,9 @@ pub struct Stat {
     pub terminal: i32,
     /// Foreground process group of the terminal; -1 without one.
     pub foreground: i32,
+    pub own: Counters,
+    /// Of the children that its process has waited for.
+    pub children: Counters,
     /// Start time, in clock ticks since boot.
     pub start_time: u64,
     pub threads: u32,
@@ -221,6 +224,15 @@ pub struct Stat {
     pub env_end: u64,
     /// As wait(2) reports it.
     pub exit_status: i32,
+}
+
+/// The resource usage in a [`Stat`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counters {
+    pub minor_faults: u64,
+    pub major_faults: u64,
+    pub user_ticks: u64,
+    pub system_ticks: u64,
 }
 
 impl Stat {
@@ -243,6 +255,15 @@ impl Stat {
         fn number<T: std::str::FromStr>(field: Option<&str>) -> Option<T> {
             field?.parse().ok()
         }
+        let counters = |numbers: [usize; 4]| {
+            let [minor_faults, major_faults, user_ticks, system_ticks] = numbers.map(|at| number(field(at)));
+            Some(Counters {
+                minor_faults: minor_faults?,
+                major_faults: major_faults?,
+                user_ticks: user_ticks?,
+                system_ticks: system_ticks?,
+            })
+        };
         // A PID is never negative, and is 0 for a process outside the mount's PID namespace.
         Some(Stat {
             comm,
@@ -252,6 +273,8 @@ impl Stat {
             session: number(field(6))?,
             terminal: number(field(7))?,
             foreground: number(field(8))?,
+            own: counters([10, 12, 14, 15])?,
+            children: counters([11, 13, 16, 17])?,
             threads: number(field(20))?,
             start_time: number(field(22))?,
             start_code: number(field(26))?,
@@ -278,6 +301,8 @@ impl Stat {
 /// `/proc/PID/status` (proc_pid_status(5)), the fields that matter here.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
+    /// The PID of its process.
+    pub process: u32,
     pub umask: u32,
     pub tracer: u32,
     /// Real, effective, saved, file system.
@@ -296,6 +321,7 @@ pub struct Status {
     pub seccomp_filters: u32,
     /// Resident memory in bytes.
     pub resident: u64,
+    pub peak_resident: u64,
     /// Memory that stays resident (mlock(2)), in bytes.
     pub locked: u64,
     /// The address bits that the CPU uses; the others are tag bits (Linear Address Masking).
@@ -303,6 +329,7 @@ pub struct Status {
     /// Hardware features in use for threads ("shstk").
     pub thread_features: String,
     pub voluntary_switches: u64,
+    pub involuntary_switches: u64,
     /// `NSpid`: the PID in each nested PID namespace, from the mount's namespace inwards.
     pub numbers: Vec<u32>,
     /// `NSpgid`: the process group ID in each namespace; 0 where the group is not visible.
@@ -353,6 +380,7 @@ impl Status {
                 "NSpid" => status.numbers = list(value)?,
                 "NSpgid" => status.group_numbers = list(value)?,
                 "NSsid" => status.session_numbers = list(value)?,
+                "Tgid" => status.process = value.parse().ok()?,
                 "Umask" => status.umask = u32::from_str_radix(value, 8).ok()?,
                 "TracerPid" => status.tracer = value.parse().ok()?,
                 "Uid" => status.uids = four(value)?,
@@ -369,10 +397,12 @@ impl Status {
                 "Seccomp" => status.seccomp = value.parse().ok()?,
                 "Seccomp_filters" => status.seccomp_filters = value.parse().ok()?,
                 "VmRSS" => status.resident = value.split(' ').next()?.parse::<u64>().ok()? << 10,
+                "VmHWM" => status.peak_resident = value.split(' ').next()?.parse::<u64>().ok()? << 10,
                 "VmLck" => status.locked = value.split(' ').next()?.parse::<u64>().ok()? << 10,
                 "untag_mask" => status.untag_mask = hexadecimal(value)?,
                 "x86_Thread_features" => status.thread_features = value.to_owned(),
                 "voluntary_ctxt_switches" => status.voluntary_switches = value.parse().ok()?,
+                "nonvoluntary_ctxt_switches" => status.involuntary_switches = value.parse().ok()?,
                 _ => {}
             }
         }

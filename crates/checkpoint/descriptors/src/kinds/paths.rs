@@ -66,7 +66,7 @@ pub(crate) fn is_terminal(status: &Status) -> bool {
     status.file_type() == libc::S_IFCHR && matches!(major, 2..=5 | 136..=143)
 }
 
-/// Whether the file is in procfs, sysfs or a cgroup file system.
+/// Whether the file is in procfs, sysfs or a cgroup file system, or covers a file of procfs.
 pub(crate) fn is_generated(seen: &ScannedFile) -> io::Result<bool> {
     const PROC: i64 = 0x9fa0;
     const SYSFS: i64 = 0x6265_6572;
@@ -76,7 +76,7 @@ pub(crate) fn is_generated(seen: &ScannedFile) -> io::Result<bool> {
     if !seen.link.starts_with(b"/proc/") && !seen.link.starts_with(b"/sys/") && seen.link != b"/proc" {
         return Ok(false);
     }
-    Ok(matches!(fd::file_system(seen.file()?.as_fd())?, PROC | SYSFS | CGROUP | CGROUP2))
+    Ok(matches!(fd::file_system(seen.file()?.as_fd())?, PROC | SYSFS | CGROUP | CGROUP2 | libc::FUSE_SUPER_MAGIC))
 }
 
 /// The file's path, if init has generated it. The target's init generates its own, whose size may differ.

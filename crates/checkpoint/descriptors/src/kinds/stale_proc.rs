@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use checkpoint_model::image::descriptors::{ExitedProcFile, Kind};
 use checkpoint_model::obstacles::cause::Cause;
+use checkpoint_sandbox::view::ledger::CoverId;
 use serde_bytes::ByteBuf;
 use sys::{fd, libc};
 
@@ -22,6 +23,9 @@ pub(super) struct StaleProcFile;
 
 /// Whether a file in `/proc/PID` can't be reopened by its path.
 pub(super) fn is_stale(seen: &ScannedFile, view: &ScanContext<'_>) -> bool {
+    if former_cover(seen).is_some() {
+        return true;
+    }
     let (Some(own), Some(file)) = (seen.status, parse(&seen.link)) else { return false };
     let path = view.path_for(seen);
     // Looking up a file in `net` would mark the open one as deleted, so only its process is looked up.
@@ -32,6 +36,13 @@ pub(super) fn is_stale(seen: &ScannedFile, view: &ScanContext<'_>) -> bool {
         // The PID may have been reused, but /proc also changes inode numbers for other reasons.
         Ok(found_status) => !is_network && found_status.inode != own.inode && has_exited(seen),
     }
+}
+
+/// The file that an open cover has covered, if the kernel has unmounted it with its task.
+fn former_cover(seen: &ScannedFile) -> Option<ExitedProcFile> {
+    let CoverId { process, thread, .. } = CoverId::from_inode(seen.status.filter(|_| seen.link == b"/")?.inode)?;
+    let is_fuse = fd::file_system(seen.file().ok()?.as_fd()).ok()? == libc::FUSE_SUPER_MAGIC;
+    is_fuse.then(|| ExitedProcFile { process, thread, path: ByteBuf::from("/stat") })
 }
 
 fn has_exited(seen: &ScannedFile) -> bool {
@@ -52,6 +63,9 @@ fn parse(link: &[u8]) -> Option<ExitedProcFile> {
 
 /// The file's image, if the target can recreate it: that works in the job's own `/proc` only.
 fn image(seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Result<ExitedProcFile, Cause>> {
+    if let Some(file) = former_cover(seen) {
+        return Ok(Ok(file));
+    }
     let is_jobs = Some(view.status_of(b"/proc")?.device) == seen.status.map(|status| status.device);
     let can_be_opened = |file: &ExitedProcFile| {
         // The temporary process has the files that init has.

@@ -37,6 +37,7 @@
 //! [`PREVIOUS_VERSION`] for any other shim and for a checkpoint file, which a node of the previous release may restore.
 //! The module `stored` converts in both directions.
 
+pub mod accounts;
 pub mod descriptors;
 pub mod layout;
 pub mod namespaces;
@@ -58,6 +59,7 @@ use sys::ptrace::{Dispatch, Register, Registers};
 use crate::clocks::Clocks;
 use crate::error::{Error, Result};
 use crate::exit_status::{ExitStatus, Root};
+use crate::image::accounts::{Account, ProcessAccount};
 use crate::image::descriptors::{ContentImage, MessageQueue, TreeDescriptors};
 use crate::image::layout::Layout;
 use crate::image::sysv::{SemaphoreAdjustment, SystemV};
@@ -83,6 +85,9 @@ pub struct TreeImage {
     pub root_exit: Option<ExitStatus>,
     /// The most recently allocated PID, so that PIDs aren't reused early.
     pub last_pid: u32,
+    /// The start time of the job's init, as in an [`Account`].
+    #[serde(default)]
+    pub init_start_ticks: Option<u64>,
     /// Address spaces at the freeze.
     pub layout: Layout,
     /// Processes, parents before their children.
@@ -226,6 +231,9 @@ pub struct ProcessImage {
     pub name: ByteBuf,
     /// The signal that its parent receives when it exits.
     pub exit_signal: i32,
+    /// Missing in the images of release 0.5 and earlier.
+    #[serde(default)]
+    pub account: Option<ProcessAccount>,
     /// Alive or zombie.
     pub state: ProcessState,
 }
@@ -479,6 +487,8 @@ pub struct ThreadImage {
     /// Its TIDs in the PID namespaces nested in the job's, outermost first.
     #[serde(default)]
     pub numbers: Vec<u32>,
+    #[serde(default)]
+    pub account: Option<Account>,
     /// Its syscall user dispatch configuration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dispatch: Option<Dispatch>,

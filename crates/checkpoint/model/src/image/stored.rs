@@ -157,7 +157,17 @@ mod tests {
 
     fn process(process: u32, state: ProcessState) -> ProcessImage {
         let name = ByteBuf::from("job");
-        ProcessImage { process, parent: 1, group: 2, session: 2, terminal: None, name, exit_signal: 17, state }
+        ProcessImage {
+            process,
+            parent: 1,
+            group: 2,
+            session: 2,
+            terminal: None,
+            name,
+            exit_signal: 17,
+            account: None,
+            state,
+        }
     }
 
     /// An image with each kind of state that an [`Extension`] holds.

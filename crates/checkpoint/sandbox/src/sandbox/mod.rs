@@ -168,6 +168,9 @@ impl Sandbox {
                 .map_err(|error| Error::system(format!("opening {place} of init"), error))
         };
         let init_pidfd = sys::process::pidfd_open(init).map_err(|error| Error::system("opening init", error))?;
+        let copy = || sys::namespaces::mounts::copy(File::open("/proc")?.as_fd(), b"", false);
+        let proc = enter_namespace(init_pidfd.as_fd(), sys::libc::CLONE_NEWNS, copy)
+            .map_err(|error| Error::system("opening the job's /proc", error))?;
         let mut sandbox = Sandbox {
             listener: None,
             net: open("ns/net")?,
@@ -180,7 +183,9 @@ impl Sandbox {
                 root: Mutex::new(None),
                 watched: Mutex::default(),
                 inside: SandboxView {
-                    proc: Arc::new(Proc::new(open("root/proc")?)),
+                    proc: Arc::new(Proc::new(proc)),
+                    uncovered_procs: Default::default(),
+                    ledger: Default::default(),
                     pids: Arc::new(pids_of(init).map_err(|error| Error::system("opening the PID namespace", error))?),
                     init,
                     inbox: Inbox::new(ends, inbox),

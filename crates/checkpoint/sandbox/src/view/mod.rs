@@ -1,6 +1,7 @@
 //! A sandbox's processes and shared state, for code that doesn't own the sandbox.
 
 pub(crate) mod initial_mounts;
+pub mod ledger;
 pub mod libraries;
 
 use std::cmp::Ordering;
@@ -9,6 +10,7 @@ use std::sync::Arc;
 
 use checkpoint_model::clocks::{ClockOffsets, Clocks};
 use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::accounts::{Account, ResourceUsage, TICK_NS};
 use checkpoint_model::job::{INIT, TrackedProcess};
 use checkpoint_model::parallel;
 use sys::Pid;
@@ -24,12 +26,15 @@ use crate::threads::timed_syscalls::InterruptedCalls;
 use crate::threads::tracers::Tracers;
 use crate::threads::watched::Watched;
 use crate::view::initial_mounts::InitialMounts;
+use crate::view::ledger::{Ledger, Subject, UncoveredProcs};
 
 /// Handles for inspecting a sandbox from outside. They keep working if the job unmounts its /proc.
 #[derive(Debug, Clone)]
 pub struct SandboxView {
-    /// The job's /proc, which shows the job's PIDs.
+    /// The job's /proc, which shows the job's PIDs, without the mounts that cover its files.
     pub proc: Arc<Proc>,
+    pub uncovered_procs: UncoveredProcs,
+    pub ledger: Ledger,
     /// Translates between job PIDs and host PIDs.
     pub pids: Arc<PidNamespace>,
     /// Init's host PID.
@@ -116,8 +121,13 @@ impl SandboxView {
     /// The process that a thread belongs to.
     pub fn process_of(&self, thread: u32) -> Option<u32> {
         // /proc/TID exists for every thread, though it isn't listed.
-        let text = self.proc.read_text(Task::Process(thread), "status").ok()?;
-        text.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok())
+        Some(self.proc.status(Task::Process(thread)).ok()?.process)
+    }
+
+    /// A subject's account as the job sees it, given the start time and the usage that the kernel reports.
+    pub fn account(&self, subject: Subject, start_time: u64, usage: ResourceUsage) -> Account {
+        let start_ticks = start_time.saturating_add_signed(self.clock_offsets.boottime_ns.div_euclid(TICK_NS));
+        self.ledger.total(subject, start_time, usage).unwrap_or(Account { start_ticks, usage })
     }
 
     /// The job's clocks now.

@@ -19,13 +19,6 @@ use sys::{Pid, fd, libc};
 
 use crate::obstacles::keys::{self, Key};
 
-/// Mapped files of programs that recognize a child by its start time, and the effect of a new one.
-const START_TIME_USERS: [(&str, &str); 3] = [
-    ("/libjvm.so", "Java's Process.destroy() no longer ends them; use kill(1)"),
-    ("/_psutil_linux.", "existing psutil.Process objects regard them as exited; create new ones"),
-    ("/conmon", "`podman exec` no longer finds their container; restart the container"),
-];
-
 /// The tables of the sockets whose queues can't be read without emptying them.
 const RAW_TABLES: [&str; 5] = ["net/raw", "net/raw6", "net/packet", "net/icmp", "net/icmp6"];
 
@@ -34,16 +27,11 @@ const WITH_SYSCTLS: [(&str, i32); 2] = [("net", libc::CLONE_NEWNET), ("ipc", lib
 
 /// The warnings for a job, one sentence each.
 pub(crate) fn find(inside: &SandboxView, processes: &[TrackedProcess]) -> Result<Vec<String>> {
-    let parents: HashSet<u32> = processes.iter().map(|process| process.parent).collect();
     let (mut networks, mut mounts) = (HashSet::new(), HashSet::from([sys::proc::namespace(inside.init, "mnt").ok()]));
     let (mut warnings, mut of_processes) = (Vec::new(), BTreeMap::<String, Vec<u32>>::new());
     let mut compared = HashSet::from(WITH_SYSCTLS.map(|(name, _)| sys::proc::namespace(inside.init, name).ok()));
     for &TrackedProcess { process, pid, .. } in processes {
         let mut warn = |text: String| of_processes.entry(text).or_default().push(process);
-        let maps = if parents.contains(&process) { read(pid, "maps") } else { String::new() };
-        for (_, effect) in START_TIME_USERS.iter().filter(|(file, _)| maps.contains(file)) {
-            warn(format!("its children get a new start time, so {effect}"));
-        }
         if has_numa_policy(pid) {
             warn("its NUMA policy is reset, because NUMA nodes differ between machines".to_owned());
         }

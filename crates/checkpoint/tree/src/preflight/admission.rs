@@ -160,6 +160,10 @@ fn machine_mismatches(offer: &Offer, chooses_timer_ids: bool) -> Vec<Mismatch> {
     if !chooses_timer_ids && offer.timer_ids > TIMER_IDS_MAX {
         mismatches.push(Mismatch::TimerId { id: offer.timer_ids - 1, kernel: own.kernel });
     }
+    // A start time identifies a process only for another one.
+    if offer.code.is_some() && offer.processes.len() > 1 && !crate::accounting::has_fuse() {
+        mismatches.push(Mismatch::Fuse);
+    }
     if let Some(labels) = &offer.labels {
         mismatches.extend(labels.missing_profiles().cloned().map(|label| Mismatch::ApparmorProfile { label }));
         mismatches.extend(labels.missing_context().cloned().map(|context| Mismatch::SelinuxContext { context }));

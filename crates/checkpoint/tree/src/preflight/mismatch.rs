@@ -40,6 +40,8 @@ pub enum Mismatch {
         /// The release of the target's kernel.
         target_kernel: String,
     },
+    /// The target can't keep the start times of the job's processes.
+    Fuse,
     /// The target's kernel can't create a POSIX timer with the highest ID that the job uses.
     TimerId {
         /// The highest ID in the job.
@@ -114,6 +116,7 @@ impl Mismatch {
             Mismatch::XsaveSize => "xsave_size",
             Mismatch::PageSize { .. } => "page_size",
             Mismatch::Vdso { .. } => "vdso",
+            Mismatch::Fuse => "fuse",
             Mismatch::TimerId { .. } => "timer_id",
             Mismatch::MissingProgram { .. } => "missing_program",
             Mismatch::MissingFile { .. } => "missing_file",
@@ -137,6 +140,7 @@ impl Mismatch {
             }
             Mismatch::PageSize { .. } => return None,
             Mismatch::Vdso { .. } => "upgrade migd on the source and restart the job, or boot the same kernel on both nodes".into(),
+            Mismatch::Fuse => "load the module on the target: modprobe fuse".into(),
             Mismatch::TimerId { .. } => "boot Linux 6.15 or later on the target".into(),
             Mismatch::MissingProgram { path, .. } => format!("install {path} on the target"),
             Mismatch::MissingFile { .. } => {
@@ -178,6 +182,7 @@ impl fmt::Display for Mismatch {
             Mismatch::Vdso { source_kernel, target_kernel } => {
                 write!(f, "kernel {target_kernel} has a different vdso from the job's kernel {source_kernel}")
             }
+            Mismatch::Fuse => f.write_str("/dev/fuse is missing, so the job's processes would get other start times"),
             Mismatch::TimerId { id, kernel } => {
                 write!(f, "kernel {kernel} can't recreate the job's POSIX timer with ID {id}")
             }

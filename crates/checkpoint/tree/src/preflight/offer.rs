@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::process::XstateComponent;
 
+use crate::accounting::OfferedCode;
 use crate::files::tmpfs::OfferedTmpfs;
 use crate::preflight::machine::Machine;
 
@@ -47,6 +48,8 @@ pub struct Offer {
     pub stopped_ns: Option<i64>,
     /// The highest POSIX timer ID in any process, plus one; 0 if there are no timers.
     pub timer_ids: u32,
+    /// `None` if the image will have no accounts.
+    pub code: Option<OfferedCode>,
     /// The security labels that the job's programs have given to its threads.
     pub labels: Option<RequiredLabels>,
     pub settings: OfferedSettings,

@@ -25,6 +25,7 @@ use sys::memory::vm;
 use sys::proc::{Stat, Status, Task};
 use sys::{Pid, libc};
 
+use crate::accounting::OfferedCode;
 use crate::files::tmpfs::dump;
 use crate::preflight::machine::{self, Machine};
 use crate::preflight::offer::{Offer, ProcessSummary};
@@ -224,7 +225,7 @@ pub(crate) fn offer(inside: &SandboxView, processes: &[TrackedProcess]) -> Resul
     let mut summaries = Vec::new();
     let mut timer_ids = 0;
     let mut avx512_users = Vec::new();
-    let mut has_proxy = false;
+    let (mut has_proxy, mut code) = (false, OfferedCode::default());
     for process in processes {
         let task = Task::Process(inside.pids.inside(process.pid).unwrap_or(process.process));
         // A process that exits meanwhile is left out.
@@ -245,6 +246,7 @@ pub(crate) fn offer(inside: &SandboxView, processes: &[TrackedProcess]) -> Resul
         }
         let mappings = vm::maps(process.pid).unwrap_or_default();
         has_proxy |= VdsoRanges::find(process.pid, &mappings, VdsoRanges::default()).stand_in.is_some();
+        code.add_process(process.pid, &mappings);
     }
     let page = 4096;
     debug_assert_eq!(libc::_SC_PAGESIZE, 30);
@@ -262,6 +264,7 @@ pub(crate) fn offer(inside: &SandboxView, processes: &[TrackedProcess]) -> Resul
         memory_bytes: summaries.iter().map(|summary| summary.memory_bytes).sum(),
         processes: summaries,
         timer_ids,
+        code: Some(code),
         ..Offer::default()
     })
 }

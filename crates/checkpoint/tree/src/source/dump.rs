@@ -15,20 +15,22 @@ use checkpoint_model::image::descriptors::TreeDescriptors;
 use checkpoint_model::image::layout::Layout;
 use checkpoint_model::image::namespaces::Namespaces;
 use checkpoint_model::image::{ProcessImage, ProcessState, TreeImage, VERSION};
-use checkpoint_model::job::TrackedProcess;
+use checkpoint_model::job::{INIT, TrackedProcess};
 use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::Cause;
 use checkpoint_model::parallel;
 use checkpoint_sandbox::freeze::Frozen;
 use checkpoint_sandbox::namespaces::{files, scan};
 use checkpoint_sandbox::threads::security_labels::Labels;
+use checkpoint_sandbox::view::ledger::Subject;
 use checkpoint_sandbox::{sysv, view};
 use sys::inject::SyscallBatch;
 use sys::libc;
-use sys::proc::Task;
+use sys::proc::{Stat, Task};
 
 use super::frozen::{SourceInjector, install_regions, query_all};
 use super::{Source, WithCloneAttributes};
+use crate::accounting;
 use crate::process::dump::{self, Reader};
 use crate::process::state::seccomp::Filters;
 use crate::process::state::{posix_timers, semaphore_undo};
@@ -93,7 +95,7 @@ impl Source {
         Ok(DumpedMemory { layout, living, reader })
     }
 
-    /// Single-steps threads out of the vDSO, whose code may differ on the target.
+    /// Single-steps threads out of the vDSO, whose code may differ on the target, and out of the routine that returns to it.
     fn leave_vdso(&mut self) -> Result<()> {
         for held in &mut self.frozen {
             self.deadline.check()?;
@@ -104,7 +106,10 @@ impl Source {
             };
             for thread in threads.values_mut() {
                 thread
-                    .step_out_of(|address| code.contains(address), VDSO_STEPS_MAX)
+                    .step_out_of(
+                        |address| code.contains(address) || accounting::ROUTINE.contains(&address),
+                        VDSO_STEPS_MAX,
+                    )
                     .map_err(|error| Error::process(*process, "stepping it out of the vDSO", error))?;
             }
         }
@@ -221,7 +226,7 @@ impl Source {
                     if !stat.is_zombie() {
                         return Err(Error::Image(format!("process {process} appeared during the freeze")));
                     }
-                    dump::zombie(process, &stat)
+                    dump::zombie(&self.inside, process, &stat)
                 }
             };
             if let ProcessState::Alive(live) = &image.state {
@@ -257,6 +262,8 @@ impl Source {
         };
         self.deadline.check()?;
         self.unaccepted.take(&mut descriptors, &job)?;
+        let of_init = |stat: Stat| self.inside.account(Subject::Process(INIT), stat.start_time, Default::default());
+        let init_start_ticks = self.inside.proc.stat(Task::Process(INIT)).ok().map(|stat| of_init(stat).start_ticks);
         // The clocks are read last: time that is counted twice makes a timer fire late, which is allowed, but never
         // early.
         let image = TreeImage {
@@ -265,6 +272,7 @@ impl Source {
             root,
             root_exit,
             last_pid,
+            init_start_ticks,
             layout: Layout::default(),
             processes: images,
             descriptors,

@@ -125,6 +125,7 @@ impl Target {
                 self.stubs
                     .pid_namespace(namespace)
                     .and_then(|processes| system::mount_proc_of(self.stubs.inside.init, &root, processes.as_fd()))
+                    .and_then(|()| self.covers.as_mut().map_or(Ok(()), |covers| covers.add_proc(&root, namespace)))
                     .map_err(|error| Error::system("mounting the container's /proc", error))?;
                 self.container.points.remove(&root);
             }

@@ -42,6 +42,7 @@ use sys::helper_thread::Spare;
 use sys::libc;
 use sys::process::XstateComponent;
 
+use crate::accounting::{self, Covers, Redirects};
 use crate::files::tmpfs::restore::TargetTmpfs;
 use crate::pause_heap::ItemCounts;
 use crate::preflight::admission::{self, MappedFiles};
@@ -93,6 +94,9 @@ pub struct Target {
     /// Files and trees that change until the restore.
     copied: Vec<PathBuf>,
     vdso_proxies: VdsoProxies,
+    /// Both are `None` if the image has no accounts.
+    redirects: Option<Redirects>,
+    covers: Option<Covers>,
     /// The XSAVE layout of the source's CPU.
     xstate_components: Vec<XstateComponent>,
     /// See [`Target::anticipate_image`].
@@ -150,6 +154,8 @@ impl Target {
             copied,
             terminals: Some(Terminals::of(inside.init)),
             container: container::Mounted::new(&inside.containers)?,
+            redirects: offer.code.as_ref().map(Redirects::new),
+            covers: if offer.code.is_some() { Covers::new(&inside)? } else { None },
             stubs: Stubs::new(inside)?,
             nested: CreatedNamespaces::default(),
             sessions: offer.processes.iter().map(|summary| (summary.process, summary.session)).collect(),
@@ -180,6 +186,9 @@ impl Target {
     pub fn layout(&mut self, mut layout: Layout) -> Result<()> {
         self.fresh = self.fresh.take().map(|_| FreshPages::default());
         self.vdso_proxies.replace_in(&mut layout)?;
+        if self.redirects.is_some() {
+            Redirects::add_mapping(&mut layout);
+        }
         self.mapped_files.prefer_files(&mut layout);
         sleepers::before_layout(&mut self.stubs, self.filler.current_layout(), &layout)?;
         // Kill only processes of earlier layouts; placeholders for session leaders stay.
@@ -327,6 +336,13 @@ impl Target {
                 tracing::debug!(process, %error, "can't create a socket pair during pre-copy");
             }
         }
+        if let Some(covers) = &mut self.covers {
+            let layout = self.filler.current_layout();
+            let processes = Vec::from_iter(layout.processes.iter().map(|next| next.process));
+            if let Err(error) = covers.update(&processes, &mut self.stubs, (&layout.namespaces, &self.nested)) {
+                tracing::debug!(%error, "can't cover /proc/PID/stat during pre-copy");
+            }
+        }
         if !self.spare.is_started() {
             self.spare = Spare::start("in the job");
             let (processes, sockets) = (self.stubs.numbers().len(), self.early.keys().count());
@@ -407,6 +423,9 @@ impl Target {
             self.vdso_proxies.install(process, live, &mut self.stubs, &mut self.filler)?;
         }
         self.filler.finish(&mut self.stubs).map_err(memory_error("finishing the job's memory"))?;
+        if let Some(redirects) = &self.redirects {
+            redirects.install(&image, self.filler.current_layout(), &mut self.stubs)?;
+        }
         self.register_missing_pages()?;
         self.settings.restore(self.stubs.inside.init, image.host.as_ref(), &image.sysctls, &image.network)?;
         sysv::restore(self.stubs.inside.init, &image.system_v)?;
@@ -414,6 +433,8 @@ impl Target {
             .map_err(|error| Error::system("restoring tmpfs files", error))?;
         self.create_exited(&image)?;
         self.set_sessions_and_groups(&image)?;
+        // The job may have such a file open.
+        self.cover_stat_files(&image)?;
 
         let mut descriptors = std::mem::take(&mut image.descriptors);
         let source_readiness = descriptors.readiness.take();
@@ -464,6 +485,8 @@ impl Target {
             let inner = depth.checked_sub(1).and_then(|index| numbers?.get(index).copied());
             inner.unwrap_or(thread)
         };
+        self.cover_stat_files(&image)?;
+        accounting::record(&self.stubs.inside, &image);
         restorer.open_threads(&mut self.stubs, number_for)?;
         self.exit_zombies_and_placeholders(&image)?;
         for (process, live) in alive(&image).filter(|(_, live)| !live.apparmor_labels.is_empty()) {
@@ -473,6 +496,12 @@ impl Target {
         self.set_last_pid(image.last_pid)?;
         self.ready = Some(Ready { image, first, restorer, is_complete: false });
         Ok(())
+    }
+
+    fn cover_stat_files(&mut self, image: &TreeImage) -> Result<()> {
+        let Some(covers) = &mut self.covers else { return Ok(()) };
+        let processes = Vec::from_iter(image.processes.iter().map(|process| process.process));
+        covers.update(&processes, &mut self.stubs, (&image.layout.namespaces, &self.nested))
     }
 
     fn listed(&mut self, image: &TreeImage) -> Result<Vec<Process>> {

@@ -73,6 +73,12 @@ impl Bridge {
             self.reply(call, None, Reply::Done(Err(libc::ENOSYS)));
             return;
         }
+        if let libc::SYS_clock_gettime | libc::SYS_getrusage | libc::SYS_times = call.number {
+            if self.usage_calls.as_ref().is_none_or(|calls| calls.send(*call).is_err()) {
+                self.reply(call, None, Reply::Proceed);
+            }
+            return;
+        }
         if call.number == libc::SYS_landlock_restrict_self {
             self.landlock_calls += 1;
             self.reply(call, None, Reply::Proceed);

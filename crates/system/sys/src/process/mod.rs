@@ -6,6 +6,7 @@ pub mod activation;
 pub mod clone;
 pub mod identity;
 pub mod seccomp;
+pub mod usage_routine;
 
 mod kill_timer;
 mod pid_translation;
@@ -28,6 +29,13 @@ pub fn clock_ns(clock: libc::clockid_t) -> i64 {
         return 0;
     }
     time.tv_sec.saturating_mul(1_000_000_000).saturating_add(time.tv_nsec)
+}
+
+/// The CPU time of a process, as by clock_getcpuclockid(3); 0 if it has been reaped.
+pub fn cpu_time_ns(pid: Pid) -> u64 {
+    /// linux/posix-timers.h
+    const CPUCLOCK_SCHED: i32 = 2;
+    clock_ns(!pid.as_raw() << 3 | CPUCLOCK_SCHED).unsigned_abs()
 }
 
 /// Opens a pidfd for a process (pidfd_open(2)); close-on-exec.

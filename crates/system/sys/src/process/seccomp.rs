@@ -179,6 +179,23 @@ impl Assembler {
         self.guard(JUMP_EQUAL, &values, block);
     }
 
+    /// Runs `block` for the calls from an instruction whose address differs from this one in the lowest `bits` at most.
+    pub fn if_address(&mut self, address: u64, bits: u32, block: impl FnOnce(&mut Assembler)) {
+        let (offset, mask) = (offset_of!(libc::seccomp_data, instruction_pointer) as u32, u32::MAX << bits);
+        self.push(LOAD_WORD, 0, 0, offset + 4);
+        self.guard(JUMP_EQUAL, &[(address >> 32) as u32], |program| {
+            program.push(LOAD_WORD, 0, 0, offset);
+            program.push(AND, 0, 0, mask);
+            program.guard(JUMP_EQUAL, &[address as u32 & mask], block);
+        });
+    }
+
+    /// Ends the filter with another one, for the calls that no rule has decided.
+    pub fn before(mut self, next: &Program) -> Program {
+        self.code.extend(&next.0);
+        self.build()
+    }
+
     /// The finished program. Calls that no rule decides are allowed.
     pub fn build(mut self) -> Program {
         self.finish(Action::Allow);

@@ -21,7 +21,7 @@ use super::query::{self, InjectedState};
 use super::thread::Queried;
 use super::{PendingQuery, PrivateInfo, ProcessInfo, QueryResults};
 
-/// System calls that change neither an [`EarlyState`] nor a mapping.
+/// System calls that change neither an [`EarlyState`] nor a mapping, and reveal no usage that only a query can read.
 #[rustfmt::skip]
 const NEUTRAL: &[i64] = {
     use libc::*;
@@ -37,7 +37,7 @@ const NEUTRAL: &[i64] = {
         SYS_epoll_pwait2, SYS_futex, SYS_nanosleep, SYS_clock_nanosleep, SYS_pause, SYS_wait4, SYS_waitid, SYS_semop,
         SYS_semtimedop, SYS_sched_yield, SYS_restart_syscall,
         SYS_kill, SYS_rt_sigprocmask, SYS_rt_sigsuspend, SYS_rt_sigtimedwait, SYS_getpid, SYS_getppid, SYS_gettid,
-        SYS_getrusage, SYS_times, SYS_clock_gettime, SYS_getrandom,
+        SYS_times, SYS_clock_gettime, SYS_getrandom,
     ]
 };
 
@@ -138,6 +138,7 @@ impl EarlyState {
     fn leader(&self, facts: &ProcessInfo, timer_slack_ns: u64) -> Queried {
         let mut leader = self.leader.clone();
         (leader.name, leader.timer_slack_ns) = (facts.stat.comm.clone(), timer_slack_ns);
+        leader.usage = leader.usage.max(facts.usage);
         leader
     }
 }
@@ -189,7 +190,9 @@ impl Unchanged {
         let mut leader = state.leader(&full.facts, full.leader.timer_slack_ns);
         // This flag follows the stack pointer, and isn't restored.
         leader.alternate_stack.1 |= full.leader.alternate_stack.1 & libc::SS_ONSTACK.cast_unsigned();
-        if (&state.info, &state.process, &leader) == (&full.facts.private, &full.process, &full.leader) {
+        leader.usage = full.leader.usage;
+        let early = InjectedState { usage: full.process.usage, ..state.process.clone() };
+        if (&state.info, &early, &leader) == (&full.facts.private, &full.process, &full.leader) {
             return Ok(());
         }
         Err(Error::Image(format!("process {process} has changed unnoticed since its early query")))

@@ -20,6 +20,7 @@ use std::sync::mpsc;
 use checkpoint_descriptors::DELETED;
 use checkpoint_model::deadline::Deadline;
 use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::accounts::{ProcessAccount, ResourceUsage};
 use checkpoint_model::image::descriptors::{ContentImage, RemovedImage};
 use checkpoint_model::image::{LiveProcess, MemoryFields, ProcessImage, ProcessState, WorkingDirectory};
 use checkpoint_model::job::INIT;
@@ -27,6 +28,7 @@ use checkpoint_sandbox::container::hub;
 use checkpoint_sandbox::freeze::Frozen;
 use checkpoint_sandbox::terminals;
 use checkpoint_sandbox::view::SandboxView;
+use checkpoint_sandbox::view::ledger::Subject;
 use serde_bytes::ByteBuf;
 use sys::inject::Region;
 use sys::proc::{Stat, Status, Task, Timer};
@@ -49,11 +51,24 @@ pub(crate) const SIGNALS: usize = 64;
 pub(crate) const ACTION_BYTES: usize = 32;
 
 /// The image of a zombie.
-pub(crate) fn zombie(process: u32, stat: &Stat) -> ProcessImage {
-    place(process, stat, ProcessState::Zombie { status: stat.exit_status })
+pub(crate) fn zombie(inside: &SandboxView, process: u32, stat: &Stat) -> ProcessImage {
+    let account = account(inside, process, stat.start_time, [stat.own.into(), stat.children.into()], 0);
+    place(process, stat, account, ProcessState::Zombie { status: stat.exit_status })
 }
 
-fn place(process: u32, stat: &Stat, state: ProcessState) -> ProcessImage {
+/// `usage` is that of the process and of its children on this node.
+fn account(
+    inside: &SandboxView,
+    process: u32,
+    start_time: u64,
+    usage: [ResourceUsage; 2],
+    lead_ticks: i64,
+) -> ProcessAccount {
+    let own = inside.account(Subject::Process(process), start_time, usage[0]);
+    ProcessAccount { own, children: inside.account(Subject::Children(process), start_time, usage[1]).usage, lead_ticks }
+}
+
+fn place(process: u32, stat: &Stat, account: ProcessAccount, state: ProcessState) -> ProcessImage {
     ProcessImage {
         process,
         parent: stat.parent,
@@ -62,6 +77,7 @@ fn place(process: u32, stat: &Stat, state: ProcessState) -> ProcessImage {
         terminal: terminals::controlling(stat),
         name: ByteBuf::from(stat.comm.clone()),
         exit_signal: stat.exit_signal,
+        account: Some(account),
         state,
     }
 }
@@ -91,6 +107,10 @@ pub(crate) struct ProcessInfo {
     living: u32,
     stat: Stat,
     status: Status,
+    /// The part of its usage that can be read from outside.
+    usage: ResourceUsage,
+    /// See [`ProcessAccount::lead_ticks`].
+    lead_ticks: i64,
     private: PrivateInfo,
     directory: PathBuf,
     program: PathBuf,
@@ -146,13 +166,18 @@ impl ProcessInfo {
                 namespaces: unshared::inodes(pid).map_err(failed("reading its namespaces"))?,
             },
         };
+        let stat = inside.proc.stat(task).map_err(failed("reading its stat"))?;
+        let main =
+            if living == number { pid } else { inside.pids.outside(number).map_err(failed("translating its PID"))? };
         Ok(ProcessInfo {
+            usage: ResourceUsage { cpu_ns: sys::process::cpu_time_ns(main), ..stat.own.into() },
+            lead_ticks: crate::accounting::lead_ticks(inside, pid),
             living,
             pid,
             private,
             program_is_the_jobs,
             program_lacks_path: !program_is_the_jobs && lacks_path(inside, task, &program),
-            stat: inside.proc.stat(task).map_err(failed("reading its stat"))?,
+            stat,
             status: inside.proc.status(task).map_err(failed("reading its status"))?,
             directory: link("cwd")?,
             program,
@@ -246,13 +271,15 @@ pub(crate) fn process(
         semaphore_adjustments: Vec::new(),
         unchanged_threads: Vec::new(),
     };
-    let mut image = place(number, &stat, ProcessState::Alive(Box::new(live)));
-    if first_thread_ended {
-        // `stat` is another thread's, which has neither the process's exit signal nor its name.
-        let own = inside.proc.stat(Task::Process(number)).map_err(failed("reading its stat"))?;
-        (image.exit_signal, image.name) = (own.exit_signal, ByteBuf::from(own.comm));
-    }
-    Ok(image)
+    let usage = [injected.usage[0].max(facts.usage), injected.usage[1].max(stat.children.into())];
+    // If the main thread has exited, `stat` is another's, which lacks the process's exit signal, name and start time.
+    let main = first_thread_ended.then(|| inside.proc.stat(Task::Process(number)));
+    let stat = match main.transpose().map_err(failed("reading its stat"))? {
+        Some(Stat { exit_signal, comm, start_time, .. }) => Stat { exit_signal, comm, start_time, ..stat },
+        None => stat,
+    };
+    let account = account(inside, number, stat.start_time, usage, facts.lead_ticks);
+    Ok(place(number, &stat, account, ProcessState::Alive(Box::new(live))))
 }
 
 /// Dumps a working directory that was removed or whose path isn't UTF-8.

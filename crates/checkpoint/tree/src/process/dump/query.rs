@@ -3,6 +3,7 @@
 
 use checkpoint_memory::KEYS;
 use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::accounts::ResourceUsage;
 use checkpoint_model::image::thread_settings::ThreadSettings;
 use checkpoint_model::image::{IntervalTimer, PosixTimer, SignalAction};
 use checkpoint_sandbox::freeze::Frozen;
@@ -12,6 +13,7 @@ use sys::libc;
 use sys::proc::Timer;
 use sys::ptrace::{Cause, Stopped};
 
+use super::thread::UsageQuery;
 use super::{ACTION_BYTES, ProcessInfo, SIGNAL_SET_BYTES, SIGNALS, thread};
 use crate::process::state::{ldt, memory_barriers, posix_timers};
 
@@ -129,6 +131,7 @@ struct Query {
     actions: Vec<Address>,
     interval_timers: [Address; 3],
     posix_timers: Vec<Address>,
+    usage: [UsageQuery; 2],
     brk: Slot,
     dumpable: Slot,
     subreaper: Address,
@@ -147,6 +150,8 @@ pub(super) struct InjectedState {
     pub actions: Vec<SignalAction>,
     pub interval_timers: [IntervalTimer; 3],
     pub posix_timers: Vec<PosixTimer>,
+    /// Its own, and that of its children.
+    pub usage: [ResourceUsage; 2],
     pub brk: u64,
     pub dumpable: u32,
     pub subreaper: bool,
@@ -202,6 +207,7 @@ impl Query {
             free_keys,
             interval_timers,
             posix_timers,
+            usage: [libc::RUSAGE_SELF, libc::RUSAGE_CHILDREN].map(|who| UsageQuery::append(batch, who)),
             brk: batch.require(libc::SYS_brk, &[0.into()]),
             dumpable: batch.require(libc::SYS_prctl, &[libc::PR_GET_DUMPABLE.into()]),
             subreaper,
@@ -239,6 +245,7 @@ impl Query {
             actions: actions.collect(),
             interval_timers,
             posix_timers: posix_timers.collect(),
+            usage: self.usage.map(|usage| usage.parse(results)),
             brk: value(self.brk),
             dumpable: u32::try_from(value(self.dumpable)).unwrap_or_default(),
             subreaper: word(self.subreaper, 0) & 0xffff_ffff != 0,

@@ -6,14 +6,17 @@ use rustc_hash::FxHashMap;
 use sys::proc::{Proc, Status, StatusFile, Task};
 use sys::{Pid, libc};
 
-/// By TID in the job, the files of the threads that existed at the preview.
+/// By TID in the job, the files of the threads that existed at the preview, and their start times.
 #[derive(Debug, Default)]
-pub(crate) struct StatusFiles(FxHashMap<u32, StatusFile>);
+pub(crate) struct StatusFiles(FxHashMap<u32, (StatusFile, u64)>);
 
 impl StatusFiles {
     /// Opens the files of these threads, each a PID and a TID.
     pub fn open(proc: &Proc, threads: &[(u32, u32)]) -> StatusFiles {
-        let open = |&(process, thread): &(u32, u32)| Some((thread, StatusFiles::open_one(proc, process, thread).ok()?));
+        let open = |&(process, thread): &(u32, u32)| {
+            let file = StatusFiles::open_one(proc, process, thread).ok()?;
+            Some((thread, (file, proc.stat(Task::Thread(process, thread)).ok()?.start_time)))
+        };
         StatusFiles(threads.iter().filter_map(open).collect())
     }
 
@@ -25,11 +28,12 @@ impl StatusFiles {
         is_spare.then_some(file).ok_or_else(|| std::io::Error::from_raw_os_error(libc::EMFILE))
     }
 
-    /// Reads a thread's current status.
-    pub fn read(&self, proc: &Proc, process: u32, thread: u32) -> std::io::Result<Status> {
+    /// Reads a thread's current status, and its start time.
+    pub fn read(&self, proc: &Proc, process: u32, thread: u32) -> std::io::Result<(Status, u64)> {
         // The read fails if the thread has exited, even if another one has its TID now.
-        let read = self.0.get(&thread).and_then(|file| file.read().ok());
-        read.map_or_else(|| proc.status(Task::Thread(process, thread)), Ok)
+        let read = self.0.get(&thread).and_then(|(file, start_time)| Some((file.read().ok()?, *start_time)));
+        let task = Task::Thread(process, thread);
+        read.map_or_else(|| Ok((proc.status(task)?, proc.stat(task)?.start_time)), Ok)
     }
 }
 
@@ -43,12 +47,12 @@ mod tests {
         let own = std::fs::read_link("/proc/thread-self").unwrap();
         let (process, thread) = (std::process::id(), own.file_name().unwrap().to_str().unwrap().parse().unwrap());
         for files in [StatusFiles::open(&proc, &[(process, thread)]), StatusFiles::default()] {
-            let before = files.read(&proc, process, thread).unwrap();
+            let (before, _) = files.read(&proc, process, thread).unwrap();
             // A sleep that is preempted until its timer has expired is no voluntary switch.
             while proc.status(Task::Thread(process, thread)).unwrap().voluntary_switches == before.voluntary_switches {
                 std::thread::sleep(std::time::Duration::from_millis(1));
             }
-            let after = files.read(&proc, process, thread).unwrap();
+            let (after, _) = files.read(&proc, process, thread).unwrap();
             assert_eq!(after.numbers.first(), Some(&thread));
             assert!(after.voluntary_switches > before.voluntary_switches);
         }

@@ -8,12 +8,14 @@ use std::sync::mpsc;
 use checkpoint_model::clocks::Clocks;
 use checkpoint_model::deadline::Deadline;
 use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::accounts::ResourceUsage;
 use checkpoint_model::image::thread_settings::{self, ThreadSettings};
 use checkpoint_model::image::{Credentials, Rseq, Scheduling, ThreadFsContext, ThreadImage};
 use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::Cause;
 use checkpoint_sandbox::freeze::Frozen;
 use checkpoint_sandbox::view::SandboxView;
+use checkpoint_sandbox::view::ledger::Subject;
 use serde_bytes::ByteBuf;
 use sys::fd::{self, Compare};
 use sys::inject::{self, Address, Region, Results, Slot, SyscallBatch};
@@ -106,6 +108,22 @@ impl<'a> ThreadDump<'a> {
     }
 }
 
+/// An injected getrusage(2).
+#[derive(Clone, Copy)]
+pub(super) struct UsageQuery(Address);
+
+impl UsageQuery {
+    pub fn append(batch: &mut SyscallBatch, who: i32) -> UsageQuery {
+        let room = batch.reserve(ResourceUsage::WORDS * 8);
+        batch.require(libc::SYS_getrusage, &[who.into(), room.into()]);
+        UsageQuery(room)
+    }
+
+    pub fn parse(self, results: &Results) -> ResourceUsage {
+        ResourceUsage::from_rusage(|index| results.word(self.0.plus(index * 8)))
+    }
+}
+
 /// Injected syscalls that read the state which only the thread itself can access.
 pub(super) struct Query {
     stack: Address,
@@ -114,6 +132,8 @@ pub(super) struct Query {
     slack: Slot,
     secure_bits: Slot,
     name: Address,
+    usage: UsageQuery,
+    cpu_time: Address,
     settings: thread_settings::Query,
 }
 
@@ -129,7 +149,11 @@ impl Query {
         batch.require(libc::SYS_prctl, &[libc::PR_GET_NAME.into(), name.into()]);
         let slack = batch.require(libc::SYS_prctl, &[libc::PR_GET_TIMERSLACK.into()]);
         let secure_bits = batch.require(libc::SYS_prctl, &[libc::PR_GET_SECUREBITS.into()]);
+        let cpu_time = batch.reserve(16);
+        batch.require(libc::SYS_clock_gettime, &[libc::CLOCK_THREAD_CPUTIME_ID.into(), cpu_time.into()]);
         Query {
+            usage: UsageQuery::append(batch, libc::RUSAGE_THREAD),
+            cpu_time,
             stack,
             tid_address,
             death_signal,
@@ -143,7 +167,9 @@ impl Query {
     pub fn parse(&self, results: &Results) -> Queried {
         let low = |word: u64| u32::try_from(word & 0xffff_ffff).unwrap_or_default();
         let stack = |at| results.word(self.stack.plus(at));
+        let cpu_ns = results.word(self.cpu_time) * 1_000_000_000 + results.word(self.cpu_time.plus(8));
         Queried {
+            usage: ResourceUsage { cpu_ns, ..self.usage.parse(results) },
             alternate_stack: (stack(0), low(stack(8)), stack(16)),
             clear_child_tid: results.word(self.tid_address),
             parent_death_signal: low(results.word(self.death_signal)).cast_signed(),
@@ -164,12 +190,14 @@ pub(super) struct Queried {
     pub timer_slack_ns: u64,
     secure_bits: u32,
     pub name: Vec<u8>,
+    pub usage: ResourceUsage,
     pub settings: ThreadSettings,
 }
 
 /// Thread state that can be read without ptrace.
 pub(crate) struct ThreadInfo {
     status: Status,
+    start_time: u64,
     attributes: SchedulingAttributes,
     affinity: Vec<u32>,
     io_priority: i32,
@@ -185,7 +213,7 @@ impl ThreadInfo {
     pub fn read(
         inside: &SandboxView,
         task: Task,
-        status: Status,
+        (status, start_time): (Status, u64),
         tid: Pid,
         first: Pid,
         namespaces: Option<&ThreadNamespaces>,
@@ -196,6 +224,7 @@ impl ThreadInfo {
             places: has_own_fs_context.then(|| places(inside, task, status.umask)).transpose()?,
             obstacle: namespaces.and_then(|namespaces| namespaces.obstacle(tid)),
             status,
+            start_time,
             attributes: sys::process::scheduling(tid)?,
             affinity: sys::process::affinity(tid)?,
             io_priority: sys::process::io_priority(tid)?,
@@ -212,9 +241,17 @@ fn thread(
     (info, filters): (ThreadInfo, &mut Filters),
     (now, own_cpus): (Clocks, &[u32]),
 ) -> io::Result<ThreadImage> {
-    let Queried { alternate_stack, clear_child_tid, parent_death_signal, timer_slack_ns, secure_bits, name, settings } =
-        queried;
-    let ThreadInfo { status, attributes, affinity, io_priority, robust_list, places, obstacle: _ } = info;
+    let Queried {
+        alternate_stack,
+        clear_child_tid,
+        parent_death_signal,
+        timer_slack_ns,
+        secure_bits,
+        name,
+        usage,
+        settings,
+    } = queried;
+    let ThreadInfo { status, start_time, attributes, affinity, io_priority, robust_list, places, obstacle: _ } = info;
     let registers = stopped.registers()?;
     Ok(ThreadImage {
         thread: number,
@@ -246,6 +283,7 @@ fn thread(
         filters: filters.of(stopped, status.seccomp_filters)?,
         places,
         settings: Some(settings),
+        account: Some(inside.account(Subject::Thread(number), start_time, usage)),
         dispatch: stopped.dispatch()?,
         numbers: status.numbers.get(1..).unwrap_or_default().to_vec(),
     })

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use checkpoint_model::deadline::Deadline;
 use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::accounts::Account;
 use checkpoint_model::image::thread_settings::ThreadSettings;
 use checkpoint_model::image::{EarlyThreadImages, InterruptedCall, ThreadImage};
 use checkpoint_model::job::{INIT, REGION_AT};
@@ -314,7 +315,14 @@ fn dump_all(mut dump: ThreadDump<'_>, pid: Pid, threads: Vec<(u32, &mut Stopped)
     let (inside, process, namespaces) = (dump.inside, dump.process, ThreadNamespaces::of(pid));
     dump.query(threads, &|number, tid| {
         let task = Task::Thread(process, number);
-        ThreadInfo::read(inside, task, inside.proc.status(task)?, tid, pid, Some(&namespaces))
+        ThreadInfo::read(
+            inside,
+            task,
+            (inside.proc.status(task)?, inside.proc.stat(task)?.start_time),
+            tid,
+            pid,
+            Some(&namespaces),
+        )
     })
 }
 
@@ -323,13 +331,14 @@ fn registers(image: &ThreadImage) -> Option<Registers> {
 }
 
 /// Compares an early image with a full dump, and returns its TID. The restart of a timed wait changes the call's number
-/// and its remaining time.
+/// and its remaining time, and each dump takes CPU time.
 fn verify(early: ThreadImage, full: ThreadImage) -> Result<u32> {
     let [early, full] = [early, full].map(|mut image| {
         if let (Some(call), Some(mut all)) = (image.interrupted, registers(&image)) {
             all.set(Register::OrigRax, call.number.cast_unsigned());
             (image.registers, image.interrupted) = (all.0.to_vec(), Some(InterruptedCall { left_ns: None, ..call }));
         }
+        image.account = image.account.map(|account| Account { usage: Default::default(), ..account });
         image
     });
     if early == full {

@@ -77,6 +77,17 @@ pub(super) fn tun(machine: &Machine) -> Vec<Finding> {
     vec![Finding::new(what, why, remedy).preventing(Prevented::Daemon)]
 }
 
+/// A restored job reads its start times from a FUSE file system.
+pub(super) fn fuse(machine: &Machine) -> Vec<Finding> {
+    let path = machine.dev.join("fuse");
+    let Err(error) = OpenOptions::new().read(true).write(true).open(&path) else { return Vec::new() };
+    vec![Finding::new(
+        format!("{} can't be opened ({error})", path.display()),
+        "jobs with several processes are refused, because the processes would get other start times",
+        "modprobe fuse && echo fuse > /etc/modules-load.d/fuse.conf; in a container, add: --device /dev/fuse",
+    )]
+}
+
 /// Each job has namespaces of its own.
 pub(super) fn namespaces(machine: &Machine) -> Vec<Finding> {
     let mut findings = Vec::new();

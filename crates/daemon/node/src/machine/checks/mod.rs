@@ -30,6 +30,7 @@ pub const CHECKS: &[Check] = &[
     kernel::notifications,
     kernel::flood_filter,
     kernel::tun,
+    kernel::fuse,
     kernel::namespaces,
     settings::ptrace,
     settings::pid_usage,

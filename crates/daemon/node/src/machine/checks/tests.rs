@@ -31,6 +31,7 @@ const HEALTHY_FILES: &[(&str, &str)] = &[
     ("proc/sys/fs/nr_open", "1048576\n"),
     ("proc/self/net/dev", "Inter-|\n face |bytes\n    lo: 0 0\n  eth0: 7 7\n  mig0: 7 7\n"),
     ("dev/net/tun", ""),
+    ("dev/fuse", ""),
     ("state/control.sock", ""),
 ];
 
@@ -88,6 +89,7 @@ const FAULTS: &[(Plant, &str, &str, Option<Prevented>)] = &[
     ),
     (|fake| fake.machine.abilities.bpf = Err("Operation not permitted".into()), "eBPF", "CAP_BPF", None),
     (|fake| fake.remove("dev/net/tun"), "net/tun can't be opened", "modprobe tun", Some(Prevented::Daemon)),
+    (|fake| fake.remove("dev/fuse"), "fuse can't be opened", "modprobe fuse", None),
     (|fake| fake.remove("proc/self/ns/pid"), "no pid namespaces", "CONFIG_PID_NS", Some(Prevented::Daemon)),
     (
         |fake| fake.write("proc/sys/user/max_net_namespaces", "0"),

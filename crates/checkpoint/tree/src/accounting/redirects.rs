@@ -1,0 +1,272 @@
+//! Corrects the usage that a process reads through its C library or the vDSO, without a trap.
+//!
+//! Each restored process gets the [`usage_routine`] and its table at a fixed address. The few places that make one of its
+//! system calls are redirected to it, through a stub in the unused end of their code's last page:
+//!
+//! ```text
+//! mov eax, NUMBER  ->  jmp stub        stub: mov eax, NUMBER; call routine; jmp back
+//! syscall              syscall
+//!                      back:
+//! ```
+//!
+//! Only one instruction changes, so a thread may be stopped anywhere. The changes migrate like other memory, except in the
+//! vDSO, and a child inherits them but finds no entry of its own. A call that isn't redirected is [trapped](super::trapped_calls).
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::LazyLock;
+
+use checkpoint_memory::vdso;
+use checkpoint_model::error::{Error, Result};
+use checkpoint_model::image::accounts::{ProcessAccount, ResourceUsage, TICK_NS};
+use checkpoint_model::image::layout::{Area, AreaFlags, Backing, Layout, ProcessLayout, Protection};
+use checkpoint_model::image::{Filter, LiveProcess, TreeImage};
+use checkpoint_model::parallel;
+use elf::ElfStream;
+use elf::endian::LittleEndian;
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+use sys::memory::vm::{Mapping, Memory};
+use sys::process::seccomp::{self, Instruction, Program};
+use sys::process::usage_routine::{self, ENTRY_BYTES, HEADER_BYTES, TABLE_AT};
+use sys::{Pid, libc};
+
+use super::OfferedCode;
+use crate::process::restore::alive;
+use crate::process::stubs::Stubs;
+
+/// The mapping of the routine and its table. It lies between the usual places of programs and of libraries.
+const MAPPING: Range<u64> = 0x6d69_6764_0000..0x6d69_6764_0000 + (8 << 20);
+pub(crate) const ROUTINE: Range<u64> = MAPPING.start..MAPPING.start + TABLE_AT;
+/// The first word of the table.
+const SIGNATURE: u64 = u64::from_ne_bytes(*b"migd cpu");
+pub(super) const CALLS: [i64; 3] = [libc::SYS_clock_gettime, libc::SYS_getrusage, libc::SYS_times];
+/// The beginnings of the file names of glibc and musl.
+const C_LIBRARIES: [&[u8]; 3] = [b"libc.so", b"libc-2.", b"ld-musl-"];
+
+const SYSCALL: [u8; 2] = [0x0f, 0x05];
+/// The length of `mov eax, NUMBER`, and of a jump.
+const JUMP_BYTES: usize = 5;
+/// How many moves between registers may follow that instruction.
+const MOVES_MAX: usize = 4;
+const STUB_BYTES: usize = 48;
+
+/// The places in a piece of code that make one of the [`CALLS`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct CallSites {
+    /// The offset of each, and its instructions up to and including `syscall`.
+    sites: Vec<(u64, ByteBuf)>,
+    /// The offset of their stubs.
+    stubs: u64,
+}
+
+impl CallSites {
+    /// `None` unless the mapping is the code of a C library.
+    pub fn of_library(pid: Pid, mapping: &Mapping) -> Option<CallSites> {
+        let name = mapping.name.rsplit(|byte| *byte == b'/').next()?;
+        C_LIBRARIES.iter().find(|library| name.starts_with(library) && !mapping.shared)?;
+        let file = File::open(format!("/proc/{pid}/map_files/{:x}-{:x}", mapping.start, mapping.end)).ok()?;
+        let elf = ElfStream::<LittleEndian, _>::open_stream(&file).ok()?;
+        let mut segments = elf.segments().iter().filter(|segment| segment.p_type == elf::abi::PT_LOAD);
+        let segment = segments.rfind(|segment| segment.p_flags & elf::abi::PF_X != 0)?;
+        let length = segment.p_offset.checked_add(segment.p_memsz)?.checked_sub(mapping.offset)?;
+        let room = (mapping.end - mapping.start).checked_sub(length)?;
+        let mut code = vec![0; length.try_into().ok()?];
+        file.read_exact_at(&mut code, mapping.offset).ok()?;
+        Some(CallSites::find(&code, room.try_into().ok()?))
+    }
+
+    /// The sites in this kernel's vDSO, which is padded with zeros.
+    fn of_vdso() -> CallSites {
+        /// The last section header ends with zeros too.
+        const KEPT_BYTES: usize = 16;
+        let all = vdso::own();
+        let length = all.iter().rposition(|byte| *byte != 0).map_or(0, |last| all.len().min(last + KEPT_BYTES));
+        CallSites::find(&all[..length], all.len() - length)
+    }
+
+    /// Finds as many sites as have room for their stubs behind the code.
+    fn find(code: &[u8], room_bytes: usize) -> CallSites {
+        let site = |at: usize| {
+            let mut end = at + JUMP_BYTES;
+            for _ in 0..MOVES_MAX {
+                end += match code.get(end..)? {
+                    // mov and movsxd between two registers, with or without a REX prefix.
+                    [0x40..=0x4f, 0x89 | 0x8b | 0x63, 0xc0..=0xff, ..] => 3,
+                    [0x89 | 0x8b, 0xc0..=0xff, ..] => 2,
+                    _ => break,
+                };
+            }
+            code[end..].starts_with(&SYSCALL).then(|| (at as u64, ByteBuf::from(&code[at..end + SYSCALL.len()])))
+        };
+        let of_call = |number: &i64| {
+            Vec::from_iter(memchr::memmem::find_iter(code, &[&[0xb8], &number.to_le_bytes()[..4]].concat()))
+        };
+        let sites = CALLS.iter().flat_map(of_call).filter_map(site).take(room_bytes / STUB_BYTES).collect();
+        CallSites { sites, stubs: code.len() as u64 }
+    }
+
+    /// Redirects the sites of the code at `start`, unless that is done already or the process has other code there.
+    fn redirect(&self, memory: &Memory, start: u64) -> io::Result<()> {
+        let is_there = |(offset, code): &(u64, ByteBuf)| {
+            let mut found = vec![0; code.len()];
+            let is_valid = code.len() >= JUMP_BYTES + SYSCALL.len();
+            is_valid && memory.read(start.wrapping_add(*offset), &mut found).is_ok() && found == code.as_slice()
+        };
+        if !self.sites.iter().all(is_there) {
+            return Ok(());
+        }
+        let (mut stubs, mut jumps) = (Vec::new(), Vec::new());
+        for (offset, code) in &self.sites {
+            let (site, stub) =
+                (start.wrapping_add(*offset), start.wrapping_add(self.stubs).wrapping_add(stubs.len() as u64));
+            let mut own = code[..code.len() - SYSCALL.len()].to_vec();
+            // lea rsp, [rsp - 128]; movabs r11, ROUTINE; call r11; lea rsp, [rsp + 128]. This skips the red zone.
+            own.extend([0x48, 0x8d, 0x64, 0x24, 0x80, 0x49, 0xbb]);
+            own.extend(ROUTINE.start.to_le_bytes());
+            own.extend([0x41, 0xff, 0xd3, 0x48, 0x8d, 0xa4, 0x24, 0x80, 0, 0, 0]);
+            own.extend(jump(stub.wrapping_add(own.len() as u64), site + code.len() as u64));
+            own.resize(STUB_BYTES, 0);
+            stubs.extend(own);
+            jumps.push((site, jump(site, stub)));
+        }
+        memory.write(start.wrapping_add(self.stubs), &stubs)?;
+        jumps.iter().try_for_each(|(site, jump)| memory.write(*site, jump))
+    }
+}
+
+/// `jmp` within one library.
+fn jump(from: u64, to: u64) -> [u8; JUMP_BYTES] {
+    let [a, b, c, d, ..] = to.wrapping_sub(from).wrapping_sub(JUMP_BYTES as u64).to_le_bytes();
+    [0xe9, a, b, c, d]
+}
+
+/// Installs the routine in the processes of a job that is being restored.
+#[derive(Debug)]
+pub(crate) struct Redirects {
+    /// By the address of their code.
+    libraries: Vec<(u64, CallSites)>,
+}
+
+static VDSO: LazyLock<CallSites> = LazyLock::new(CallSites::of_vdso);
+
+impl Redirects {
+    pub fn new(offered: &OfferedCode) -> Redirects {
+        LazyLock::force(&VDSO);
+        Redirects { libraries: offered.libraries.iter().map(|((start, _), sites)| (*start, sites.clone())).collect() }
+    }
+
+    /// Adds the routine's mapping to the processes that have room for it.
+    pub fn add_mapping(layout: &mut Layout) {
+        for ProcessLayout { areas, .. } in &mut layout.processes {
+            let at = areas.partition_point(|area| area.end <= MAPPING.start);
+            if areas.get(at).is_none_or(|next| next.start >= MAPPING.end) {
+                let area = Area {
+                    start: MAPPING.start,
+                    end: MAPPING.end,
+                    protection: Protection::READ | Protection::EXECUTE,
+                    shared: false,
+                    backing: Backing::Anonymous,
+                    flags: AreaFlags::default(),
+                    name: Vec::new(),
+                    key: 0,
+                };
+                areas.insert(at, area);
+            }
+        }
+    }
+
+    /// Writes the routine and the table into each process, and redirects its calls. All its memory must have arrived.
+    pub fn install(&self, image: &TreeImage, layout: &Layout, stubs: &mut Stubs) -> Result<()> {
+        let now = stubs.inside.clocks();
+        // Both clocks are rounded down, and the result must not decrease.
+        let lag_ticks = now.monotonic_ns / TICK_NS + 1 - usage_routine::elapsed_ticks();
+        let permitting = Vec::from_iter(image.filters.iter().map(permits_routine));
+        let mut due = Vec::new();
+        for (process, live) in alive(image) {
+            let (Some(account), Some(own)) = (process.account, layout.process(process.process)) else { continue };
+            let is_ours = |area: &Area| (area.start..area.end) == MAPPING && area.backing == Backing::Anonymous;
+            if !own.area_at(MAPPING.start).is_some_and(is_ours) {
+                continue;
+            }
+            let stub = stubs.get(process.process)?;
+            let table = table(
+                stub.innermost_pid(),
+                &account,
+                live,
+                (now.realtime_ns, account.lead_ticks.wrapping_add(lag_ticks)),
+            );
+            let mut filters = live.threads.iter().flat_map(|thread| &thread.filters);
+            let is_permitted = filters.all(|index| permitting.get(*index as usize) == Some(&true));
+            let is_code = |area: &Area| !area.shared && area.protection.contains(Protection::EXECUTE);
+            let libraries = self.libraries.iter().filter(|(start, _)| own.area_at(*start).is_some_and(is_code));
+            let code = libraries.map(|(start, sites)| (*start, sites)).chain(stub.own_vdso().zip(Some(&*VDSO)));
+            due.push((process.process, stub.pid, table, Vec::from_iter(code.filter(|_| is_permitted))));
+        }
+        let written = parallel::map(&due, |(process, pid, table, code)| {
+            let write = || {
+                let memory = Memory::open(*pid)?;
+                memory.write(ROUTINE.start, usage_routine::code())?;
+                memory.write(ROUTINE.end, table)?;
+                code.iter().try_for_each(|(start, sites)| sites.redirect(&memory, *start))
+            };
+            write().map_err(|error| Error::process(*process, "restoring its CPU time", error))
+        });
+        written.into_iter().collect()
+    }
+}
+
+/// Whether a seccomp filter of the job allows the system calls that the routine adds.
+fn permits_routine(filter: &Filter) -> bool {
+    let instruction = |&[c0, c1, jump_true, jump_false, o0, o1, o2, o3]: &[u8; Instruction::BYTES]| Instruction {
+        code: u16::from_ne_bytes([c0, c1]),
+        jump_true,
+        jump_false,
+        operand: u32::from_ne_bytes([o0, o1, o2, o3]),
+    };
+    let program = Program::from(Vec::from_iter(filter.code.as_chunks().0.iter().map(instruction)));
+    [libc::SYS_getpid, libc::SYS_gettid].into_iter().all(|number| program.allows(number, [0; 6]))
+}
+
+/// The table of the process with this PID in its own namespace.
+fn table(number: u32, account: &ProcessAccount, live: &LiveProcess, (serial, added_ticks): (i64, i64)) -> Vec<u8> {
+    const ENTRIES_MAX: usize = ((MAPPING.end - ROUTINE.end) as usize - HEADER_BYTES) / ENTRY_BYTES - 1;
+    let threads = live.threads.iter().filter_map(|thread| {
+        Some((libc::RUSAGE_THREAD, thread.numbers.last().copied().unwrap_or(thread.thread), thread.account?.usage))
+    });
+    let whole = [(libc::RUSAGE_SELF, number, account.own.usage), (libc::RUSAGE_CHILDREN, number, account.children)];
+    let keyed = whole.into_iter().chain(threads).map(|(who, number, usage)| (usage_routine::key(who, number), usage));
+    let mut entries = Vec::from_iter(keyed.take(ENTRIES_MAX));
+    entries.sort_unstable_by_key(|(key, _)| *key);
+    let mut words = vec![SIGNATURE, serial.cast_unsigned(), added_ticks.cast_unsigned(), entries.len() as u64];
+    for (key, usage) in [(0, ResourceUsage::default())].into_iter().chain(entries) {
+        words.extend([key, usage.cpu_ns, usage.counters().user_ticks, usage.counters().system_ticks]);
+        words.extend(usage.rusage());
+    }
+    words.into_iter().flat_map(u64::to_ne_bytes).collect()
+}
+
+/// The clock ticks that are added to a process's result of times(2).
+pub(super) fn added_ticks(pid: Pid) -> i64 {
+    let mut header = [[0; 8]; 3];
+    let is_read = seccomp::read_memory(pid.as_raw(), ROUTINE.end, header.as_flattened_mut()).is_ok();
+    if is_read && header[0] == SIGNATURE.to_ne_bytes() { i64::from_ne_bytes(header[2]) } else { 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_site_may_move_registers_before_its_call() {
+        let direct = [0xb8, 98, 0, 0, 0, 0x0f, 0x05];
+        let with_moves = [0xb8, 228, 0, 0, 0, 0x48, 0x63, 0xff, 0x89, 0xd6, 0x0f, 0x05];
+        let with_load = [0xb8, 100, 0, 0, 0, 0x48, 0x8b, 0x3c, 0x24, 0x0f, 0x05];
+        let code = [&direct[..], &with_moves, &with_load, &direct[..5]].concat();
+        let sites = [(7, ByteBuf::from(with_moves)), (0, ByteBuf::from(direct))];
+        assert_eq!(CallSites::find(&code, 4096).sites, sites);
+        assert_eq!(CallSites::find(&code, STUB_BYTES + 1).sites, sites[..1]);
+    }
+}
