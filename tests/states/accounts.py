@@ -8,8 +8,9 @@ import struct
 import subprocess
 import threading
 import time
+from pathlib import Path
 
-from frame import attempt, c, call, fork, libc, pause_for_ever, stat, state, until
+from frame import attempt, c, call, fork, libc, pause_for_ever, stat, state, status, until
 
 GETRUSAGE, TIMES, CLOCK_GETTIME = 98, 100, 228
 # Indexes into the result of `stat`.
@@ -52,6 +53,9 @@ def readings(clocks, tasks):
         found[f"raw clock {index}"] = [raw(CLOCK_GETTIME, "2q", clock)[1]]
     for index, task in enumerate(tasks):
         found[f"stat {index}"] = [int(field) for field in stat(*task)[COUNTERS]]
+    found["status"] = [int(status(field)[0]) for field in ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches", "VmHWM")]
+    found["io"] = [int(word) for word in Path("/proc/self/io").read_text().split()[1::2]]
+    found["schedstat"] = [int(Path("/proc/self/schedstat").read_text().split()[0])]
     return found
 
 
@@ -170,6 +174,8 @@ def addresses_of_another_user():
     def read():
         os.setuid(65534)
         print(stat(parent)[23:26], stat(parent)[42:], attempt(open, f"/proc/{parent}/stat", "w") in ("EACCES", "EROFS"))
+        print(attempt(Path(f"/proc/{parent}/io").read_text))
+        print(c(libc.unshare, 0x10000000), status("Uid", parent))
 
     yield
     print(int(stat(parent)[25]) > 1)

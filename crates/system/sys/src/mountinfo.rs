@@ -84,12 +84,12 @@ pub fn read(process: impl Display) -> io::Result<Vec<Line>> {
     Ok(parse(&std::fs::read(format!("/proc/{process}/mountinfo"))?))
 }
 
-/// The source of the mounts over `/proc/PID/stat`. They belong to their tasks, rather than to their namespace.
-pub const STAT_COVERS: &[u8] = b"migd-stat";
+/// The source of the mounts over files in `/proc/PID`. They belong to their tasks, rather than to their namespace.
+pub const TASK_COVERS: &[u8] = b"migd-proc";
 
-/// Parses a mount table, skipping malformed lines and the [`STAT_COVERS`].
+/// Parses a mount table, skipping malformed lines and the [`TASK_COVERS`].
 pub fn parse(text: &[u8]) -> Vec<Line> {
-    text.split(|byte| *byte == b'\n').filter_map(line).filter(|line| line.source != STAT_COVERS).collect()
+    text.split(|byte| *byte == b'\n').filter_map(line).filter(|line| line.source != TASK_COVERS).collect()
 }
 
 /// "36 35 98:0 /root /place rw,noatime master:1 - ext4 /dev/root rw"

@@ -40,9 +40,9 @@ pub(super) fn is_stale(seen: &ScannedFile, view: &ScanContext<'_>) -> bool {
 
 /// The file that an open cover has covered, if the kernel has unmounted it with its task.
 fn former_cover(seen: &ScannedFile) -> Option<ExitedProcFile> {
-    let CoverId { process, thread, .. } = CoverId::from_inode(seen.status.filter(|_| seen.link == b"/")?.inode)?;
+    let CoverId { process, thread, file, .. } = CoverId::from_inode(seen.status.filter(|_| seen.link == b"/")?.inode)?;
     let is_fuse = fd::file_system(seen.file().ok()?.as_fd()).ok()? == libc::FUSE_SUPER_MAGIC;
-    is_fuse.then(|| ExitedProcFile { process, thread, path: ByteBuf::from("/stat") })
+    is_fuse.then(|| ExitedProcFile { process, thread, path: ByteBuf::from(format!("/{}", file.name())) })
 }
 
 fn has_exited(seen: &ScannedFile) -> bool {

@@ -20,9 +20,13 @@ pub struct ProcessAccount {
     pub own: Account,
     /// Of the children that it has waited for.
     pub children: ResourceUsage,
+    pub io: IoCounters,
     /// How far its result of times(2) is ahead of the job's `CLOCK_MONOTONIC`.
     pub lead_ticks: i64,
 }
+
+/// The numbers in `/proc/PID/io`, in their order.
+pub type IoCounters = [u64; 7];
 
 /// A CPU clock, and the members of `struct rusage` that Linux fills in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use checkpoint_model::image::accounts::{Account, ResourceUsage, TICK_NS};
+use checkpoint_model::image::accounts::{Account, IoCounters, ResourceUsage, TICK_NS};
 use rustc_hash::FxHashMap;
 use sys::libc;
 
@@ -25,21 +25,33 @@ struct Entries {
     /// No restored task has a later start time.
     restored_ticks: u64,
     carried: FxHashMap<Subject, Account>,
+    /// By PID.
+    io: FxHashMap<u32, IoCounters>,
     /// The results of [`Ledger::total`].
     shown: FxHashMap<Subject, ResourceUsage>,
 }
 
 impl Ledger {
     /// Records the accounts of a job whose tasks all exist, and haven't run yet.
-    pub fn fill(&self, accounts: impl Iterator<Item = (Subject, Account)>) {
+    pub fn fill(
+        &self,
+        accounts: impl Iterator<Item = (Subject, Account)>,
+        io: impl Iterator<Item = (u32, IoCounters)>,
+    ) {
         let restored_ticks = (sys::process::clock_ns(libc::CLOCK_BOOTTIME) / TICK_NS).unsigned_abs();
-        *self.lock() = Entries { restored_ticks, carried: accounts.collect(), shown: FxHashMap::default() };
+        *self.lock() =
+            Entries { restored_ticks, carried: accounts.collect(), io: io.collect(), shown: FxHashMap::default() };
     }
 
     /// `None` if the subject was created on this node.
     pub fn carried(&self, subject: Subject, start_time: u64) -> Option<Account> {
         let entries = self.lock();
         entries.carried.get(&subject).copied().filter(|_| start_time <= entries.restored_ticks)
+    }
+
+    pub fn carried_io(&self, process: u32, start_time: u64) -> IoCounters {
+        let entries = self.lock();
+        entries.io.get(&process).copied().filter(|_| start_time <= entries.restored_ticks).unwrap_or_default()
     }
 
     /// Adds the carried usage to that on this node. No member of the result is lower than in an earlier one.
@@ -66,7 +78,29 @@ impl UncoveredProcs {
     }
 }
 
-/// The file that covers a task's `stat`. Its inode number identifies it after the task has exited and its path is gone.
+/// The files of a task that show its account.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AccountFile {
+    Stat,
+    Status,
+    Schedstat,
+    Io,
+}
+
+impl AccountFile {
+    pub const ALL: [AccountFile; 4] = [AccountFile::Stat, AccountFile::Status, AccountFile::Schedstat, AccountFile::Io];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            AccountFile::Stat => "stat",
+            AccountFile::Status => "status",
+            AccountFile::Schedstat => "schedstat",
+            AccountFile::Io => "io",
+        }
+    }
+}
+
+/// A file that covers one of a task's. Its inode number identifies it after the task has exited and its path is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CoverId {
     /// Distinguishes the mounts of `/proc`.
@@ -74,29 +108,36 @@ pub struct CoverId {
     /// The IDs in its path.
     pub process: u32,
     pub thread: Option<u32>,
+    pub file: AccountFile,
 }
 
 impl CoverId {
-    const MARK: u64 = 0xd << 60;
     /// `PID_MAX_LIMIT`
     const ID_BITS: u32 = 22;
+    const PROC_AT: u32 = 2 * Self::ID_BITS;
+    const FILE_AT: u32 = Self::PROC_AT + u16::BITS;
+    const MARK: u64 = 3 << (Self::FILE_AT + 2);
 
     pub fn inode(self) -> u64 {
         let ids = u64::from(self.process) << Self::ID_BITS | u64::from(self.thread.unwrap_or(0));
-        Self::MARK | u64::from(self.proc) << (2 * Self::ID_BITS) | ids
+        Self::MARK | (self.file as u64) << Self::FILE_AT | u64::from(self.proc) << Self::PROC_AT | ids
     }
 
     pub fn from_inode(inode: u64) -> Option<CoverId> {
         let id = |at: u32| u32::try_from(inode >> at & ((1 << Self::ID_BITS) - 1)).ok();
-        let proc = u16::try_from((inode ^ Self::MARK) >> (2 * Self::ID_BITS)).ok()?;
-        Some(CoverId { proc, process: id(Self::ID_BITS)?, thread: id(0).filter(|thread| *thread != 0) })
+        Some(CoverId {
+            proc: u16::try_from(inode >> Self::PROC_AT & u64::from(u16::MAX)).ok()?,
+            process: id(Self::ID_BITS)?,
+            thread: id(0).filter(|thread| *thread != 0),
+            file: *AccountFile::ALL.get(usize::try_from((inode ^ Self::MARK) >> Self::FILE_AT).ok()?)?,
+        })
     }
 
     /// The path of the covered file in its `/proc`.
     pub fn path(self) -> String {
         match self.thread {
-            Some(thread) => format!("{}/task/{thread}/stat", self.process),
-            None => format!("{}/stat", self.process),
+            Some(thread) => format!("{}/task/{thread}/{}", self.process, self.file.name()),
+            None => format!("{}/{}", self.process, self.file.name()),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Mounts a [file](super::stat_files) over the `stat` of each restored task, in every `/proc` that shows it.
+//! Mounts a [file](super::proc_files) over each [`AccountFile`] of a restored process, and over the `stat` of each thread,
+//! in every `/proc` that shows them. More mounts for each thread would make `mountinfo` slow to read.
 //!
 //! The kernel removes such a *cover* with its task. Most are mounted during pre-copy, and the pause adds those of the tasks
 //! and namespaces that were created later.
@@ -16,13 +17,13 @@ use checkpoint_model::job::INIT;
 use checkpoint_sandbox::mountinfo::{below, join};
 use checkpoint_sandbox::namespaces::restore::CreatedNamespaces;
 use checkpoint_sandbox::view::SandboxView;
-use checkpoint_sandbox::view::ledger::{CoverId, Subject};
+use checkpoint_sandbox::view::ledger::{AccountFile, CoverId, Subject};
 use rustc_hash::FxHashSet;
 use sys::namespaces::mounts::{self, Propagation};
 use sys::proc::Task;
 use sys::{Pid, fd, helper_thread, libc, namespaces};
 
-use super::stat_files::{self, Files, Original};
+use super::proc_files::{self, Files, Original};
 use crate::process::stubs::Stubs;
 
 /// How many covers are prepared before they are mounted. Each takes a descriptor.
@@ -71,12 +72,12 @@ struct Source {
 impl Covers {
     /// Starts the file system. `None` if this machine has no FUSE.
     pub fn new(inside: &SandboxView) -> Result<Option<Covers>> {
-        if !stat_files::is_available() {
+        if !proc_files::is_available() {
             return Ok(None);
         }
-        let failed = |error| Error::system("mounting the file system for /proc/PID/stat", error);
+        let failed = |error| Error::system("mounting the file system for /proc/PID", error);
         let files = Files::default();
-        let root = stat_files::mount(files.clone(), inside.ledger.clone()).map_err(failed)?;
+        let root = proc_files::mount(files.clone(), inside.ledger.clone()).map_err(failed)?;
         let namespace = helper_thread::run("covers", || {
             namespaces::unshare(namespaces::Namespaces::MOUNT)?;
             let top = File::open("/")?;
@@ -120,15 +121,18 @@ impl Covers {
         stubs: &mut Stubs,
         (wanted, created): (&Namespaces, &CreatedNamespaces),
     ) -> Result<()> {
-        let failed = |error| Error::system("covering /proc/PID/stat", error);
+        let failed = |error| Error::system("covering the files in /proc/PID", error);
         self.find_nested(wanted, created).map_err(failed)?;
         let mut due = Vec::new();
         for proc in &mut self.procs {
             let mut covers = Vec::new();
-            let mut cover = |(process, thread), host_ids, subject| {
-                let id = CoverId { proc: proc.source.number, process, thread };
-                let original = Original { path: proc.source.path.join(id.path()), process: host_ids, subject };
-                covers.push((self.files.add(id, original), id.path()));
+            let mut cover = |(process, thread), owner: (u32, Pid), subject| {
+                let is_whole = matches!(subject, Subject::Process(_)) && owner.0 != INIT;
+                for file in AccountFile::ALL.into_iter().filter(|file| is_whole || *file == AccountFile::Stat) {
+                    let id = CoverId { proc: proc.source.number, process, thread, file };
+                    let original = Original { path: proc.source.path.join(id.path()), file, process: owner, subject };
+                    covers.push((self.files.add(id, original), id.path()));
+                }
             };
             if proc.pids == 0 && proc.covered.insert(self.inside.init) {
                 cover((INIT, None), (INIT, self.inside.init), Subject::Process(INIT));
@@ -223,7 +227,7 @@ impl Store {
             namespaces::enter_namespaces(namespace, libc::CLONE_NEWNS)?;
             for (copy, (_, path)) in copies.iter().zip(some) {
                 match mounts::attach(copy.as_fd(), top.as_fd(), path.as_bytes()) {
-                    // Or a task's directory.
+                    // A kernel may lack `io` and `schedstat`.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                     attached => attached?,
                 }

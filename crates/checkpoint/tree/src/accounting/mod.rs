@@ -6,20 +6,21 @@
 //!
 //! | module | corrects |
 //! | --- | --- |
-//! | [`covers`], [`stat_files`] | `/proc/PID/stat`, with a FUSE file that is mounted over it |
+//! | [`covers`], [`proc_files`], [`proc_text`] | the files in `/proc/PID`, with FUSE files that are mounted over them |
 //! | [`redirects`] | the system calls of the C library and the vDSO, with code in the process |
 //! | [`trapped_calls`] | all other system calls, in the shim |
 //!
 //! A job has none of this before its first restore.
 
 mod covers;
+mod proc_files;
+mod proc_text;
 mod redirects;
-mod stat_files;
 mod trapped_calls;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use checkpoint_model::image::accounts::{Account, TICK_NS};
+use checkpoint_model::image::accounts::{Account, IoCounters, ProcessAccount, TICK_NS};
 use checkpoint_model::image::{ProcessState, TreeImage};
 use checkpoint_model::job::INIT;
 use checkpoint_sandbox::view::SandboxView;
@@ -27,11 +28,12 @@ use checkpoint_sandbox::view::ledger::Subject;
 use serde::{Deserialize, Serialize};
 use sys::Pid;
 use sys::memory::vm::Mapping;
+use sys::proc::Task;
 use sys::process::usage_routine;
 
 pub(crate) use covers::Covers;
+pub(crate) use proc_files::is_available as has_fuse;
 pub(crate) use redirects::{ROUTINE, Redirects};
-pub(crate) use stat_files::is_available as has_fuse;
 pub use trapped_calls::serve;
 
 /// Where a job's programs make the system calls that read their usage.
@@ -59,6 +61,25 @@ pub(crate) fn lead_ticks(inside: &SandboxView, pid: Pid) -> i64 {
     usage_routine::elapsed_ticks() + redirects::added_ticks(pid) - inside.clocks().monotonic_ns / TICK_NS
 }
 
+/// The counters in a process's `io` on this node. They are zero if the kernel has no such file.
+pub(crate) fn io_counters(inside: &SandboxView, process: u32) -> IoCounters {
+    let text = inside.proc.read_text(Task::Process(process), "io").unwrap_or_default();
+    let mut numbers = text.split_ascii_whitespace().filter_map(|word| word.parse().ok());
+    std::array::from_fn(|_| numbers.next().unwrap_or(0))
+}
+
+/// A process's account as the job sees it, given that on this node.
+pub(crate) fn total(inside: &SandboxView, process: u32, here: ProcessAccount) -> ProcessAccount {
+    let start_time = here.own.start_ticks;
+    let carried_io = inside.ledger.carried_io(process, start_time);
+    ProcessAccount {
+        own: inside.account(Subject::Process(process), start_time, here.own.usage),
+        children: inside.account(Subject::Children(process), start_time, here.children).usage,
+        io: std::array::from_fn(|index| here.io[index].saturating_add(carried_io[index])),
+        lead_ticks: here.lead_ticks,
+    }
+}
+
 /// Enters the accounts of a restored job into its ledger.
 pub(crate) fn record(inside: &SandboxView, image: &TreeImage) {
     let init = image.init_start_ticks.map(|start_ticks| Account { start_ticks, ..Account::default() });
@@ -73,5 +94,6 @@ pub(crate) fn record(inside: &SandboxView, image: &TreeImage) {
             accounts.extend(live.threads.iter().filter_map(|it| Some((Subject::Thread(it.thread), it.account?))));
         }
     }
-    inside.ledger.fill(accounts.into_iter());
+    let io = image.processes.iter().filter_map(|process| Some((process.process, process.account?.io)));
+    inside.ledger.fill(accounts.into_iter(), io);
 }

@@ -340,7 +340,7 @@ impl Target {
             let layout = self.filler.current_layout();
             let processes = Vec::from_iter(layout.processes.iter().map(|next| next.process));
             if let Err(error) = covers.update(&processes, &mut self.stubs, (&layout.namespaces, &self.nested)) {
-                tracing::debug!(%error, "can't cover /proc/PID/stat during pre-copy");
+                tracing::debug!(%error, "can't cover the files in /proc/PID during pre-copy");
             }
         }
         if !self.spare.is_started() {
@@ -434,7 +434,7 @@ impl Target {
         self.create_exited(&image)?;
         self.set_sessions_and_groups(&image)?;
         // The job may have such a file open.
-        self.cover_stat_files(&image)?;
+        self.cover_proc_files(&image)?;
 
         let mut descriptors = std::mem::take(&mut image.descriptors);
         let source_readiness = descriptors.readiness.take();
@@ -485,7 +485,7 @@ impl Target {
             let inner = depth.checked_sub(1).and_then(|index| numbers?.get(index).copied());
             inner.unwrap_or(thread)
         };
-        self.cover_stat_files(&image)?;
+        self.cover_proc_files(&image)?;
         accounting::record(&self.stubs.inside, &image);
         restorer.open_threads(&mut self.stubs, number_for)?;
         self.exit_zombies_and_placeholders(&image)?;
@@ -498,7 +498,7 @@ impl Target {
         Ok(())
     }
 
-    fn cover_stat_files(&mut self, image: &TreeImage) -> Result<()> {
+    fn cover_proc_files(&mut self, image: &TreeImage) -> Result<()> {
         let Some(covers) = &mut self.covers else { return Ok(()) };
         let processes = Vec::from_iter(image.processes.iter().map(|process| process.process));
         covers.update(&processes, &mut self.stubs, (&image.layout.namespaces, &self.nested))

@@ -138,7 +138,7 @@ impl EarlyState {
     fn leader(&self, facts: &ProcessInfo, timer_slack_ns: u64) -> Queried {
         let mut leader = self.leader.clone();
         (leader.name, leader.timer_slack_ns) = (facts.stat.comm.clone(), timer_slack_ns);
-        leader.usage = leader.usage.max(facts.usage);
+        leader.usage = leader.usage.max(facts.account.own.usage);
         leader
     }
 }

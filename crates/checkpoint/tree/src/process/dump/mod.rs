@@ -20,7 +20,7 @@ use std::sync::mpsc;
 use checkpoint_descriptors::DELETED;
 use checkpoint_model::deadline::Deadline;
 use checkpoint_model::error::{Error, Result};
-use checkpoint_model::image::accounts::{ProcessAccount, ResourceUsage};
+use checkpoint_model::image::accounts::{Account, ProcessAccount, ResourceUsage};
 use checkpoint_model::image::descriptors::{ContentImage, RemovedImage};
 use checkpoint_model::image::{LiveProcess, MemoryFields, ProcessImage, ProcessState, WorkingDirectory};
 use checkpoint_model::job::INIT;
@@ -28,12 +28,12 @@ use checkpoint_sandbox::container::hub;
 use checkpoint_sandbox::freeze::Frozen;
 use checkpoint_sandbox::terminals;
 use checkpoint_sandbox::view::SandboxView;
-use checkpoint_sandbox::view::ledger::Subject;
 use serde_bytes::ByteBuf;
 use sys::inject::Region;
 use sys::proc::{Stat, Status, Task, Timer};
 use sys::{fd, libc};
 
+use crate::accounting;
 use crate::process::state::ldt;
 use crate::process::state::seccomp::Filters;
 use crate::process::unshared::{self, DumpedNamespaces};
@@ -52,20 +52,9 @@ pub(crate) const ACTION_BYTES: usize = 32;
 
 /// The image of a zombie.
 pub(crate) fn zombie(inside: &SandboxView, process: u32, stat: &Stat) -> ProcessImage {
-    let account = account(inside, process, stat.start_time, [stat.own.into(), stat.children.into()], 0);
-    place(process, stat, account, ProcessState::Zombie { status: stat.exit_status })
-}
-
-/// `usage` is that of the process and of its children on this node.
-fn account(
-    inside: &SandboxView,
-    process: u32,
-    start_time: u64,
-    usage: [ResourceUsage; 2],
-    lead_ticks: i64,
-) -> ProcessAccount {
-    let own = inside.account(Subject::Process(process), start_time, usage[0]);
-    ProcessAccount { own, children: inside.account(Subject::Children(process), start_time, usage[1]).usage, lead_ticks }
+    let own = Account { start_ticks: stat.start_time, usage: stat.own.into() };
+    let here = ProcessAccount { own, children: stat.children.into(), ..ProcessAccount::default() };
+    place(process, stat, accounting::total(inside, process, here), ProcessState::Zombie { status: stat.exit_status })
 }
 
 fn place(process: u32, stat: &Stat, account: ProcessAccount, state: ProcessState) -> ProcessImage {
@@ -107,10 +96,8 @@ pub(crate) struct ProcessInfo {
     living: u32,
     stat: Stat,
     status: Status,
-    /// The part of its usage that can be read from outside.
-    usage: ResourceUsage,
-    /// See [`ProcessAccount::lead_ticks`].
-    lead_ticks: i64,
+    /// The part of its account on this node that can be read from outside.
+    account: ProcessAccount,
     private: PrivateInfo,
     directory: PathBuf,
     program: PathBuf,
@@ -169,16 +156,28 @@ impl ProcessInfo {
         let stat = inside.proc.stat(task).map_err(failed("reading its stat"))?;
         let main =
             if living == number { pid } else { inside.pids.outside(number).map_err(failed("translating its PID"))? };
+        let status = inside.proc.status(task).map_err(failed("reading its status"))?;
+        let usage = ResourceUsage {
+            cpu_ns: sys::process::cpu_time_ns(main),
+            peak_resident_kb: status.peak_resident >> 10,
+            voluntary_switches: status.voluntary_switches,
+            involuntary_switches: status.involuntary_switches,
+            ..stat.own.into()
+        };
         Ok(ProcessInfo {
-            usage: ResourceUsage { cpu_ns: sys::process::cpu_time_ns(main), ..stat.own.into() },
-            lead_ticks: crate::accounting::lead_ticks(inside, pid),
+            account: ProcessAccount {
+                own: Account { start_ticks: stat.start_time, usage },
+                children: stat.children.into(),
+                io: accounting::io_counters(inside, number),
+                lead_ticks: accounting::lead_ticks(inside, pid),
+            },
             living,
             pid,
             private,
             program_is_the_jobs,
             program_lacks_path: !program_is_the_jobs && lacks_path(inside, task, &program),
             stat,
-            status: inside.proc.status(task).map_err(failed("reading its status"))?,
+            status,
             directory: link("cwd")?,
             program,
             root: link("root")?,
@@ -271,14 +270,19 @@ pub(crate) fn process(
         semaphore_adjustments: Vec::new(),
         unchanged_threads: Vec::new(),
     };
-    let usage = [injected.usage[0].max(facts.usage), injected.usage[1].max(stat.children.into())];
     // If the main thread has exited, `stat` is another's, which lacks the process's exit signal, name and start time.
     let main = first_thread_ended.then(|| inside.proc.stat(Task::Process(number)));
     let stat = match main.transpose().map_err(failed("reading its stat"))? {
         Some(Stat { exit_signal, comm, start_time, .. }) => Stat { exit_signal, comm, start_time, ..stat },
         None => stat,
     };
-    let account = account(inside, number, stat.start_time, usage, facts.lead_ticks);
+    let [own, children] = injected.usage;
+    let here = ProcessAccount {
+        own: Account { start_ticks: stat.start_time, usage: own.max(facts.account.own.usage) },
+        children: children.max(facts.account.children),
+        ..facts.account
+    };
+    let account = accounting::total(inside, number, here);
     Ok(place(number, &stat, account, ProcessState::Alive(Box::new(live))))
 }
 

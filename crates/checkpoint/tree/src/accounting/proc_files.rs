@@ -1,19 +1,18 @@
-//! A FUSE file system with copies of `/proc/PID/stat`, which have a task's own start time and its whole usage.
+//! A FUSE file system with copies of the files in `/proc/PID`, which have a task's own start time and its whole usage.
 //!
 //! Each read from the beginning reads the real file, so all other fields are current.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::io::{self, Read, Seek};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use checkpoint_model::image::accounts::Account;
-use checkpoint_sandbox::view::ledger::{CoverId, Ledger, Subject};
+use checkpoint_sandbox::view::ledger::{AccountFile, CoverId, Ledger, Subject};
 use fuser::{
     AccessFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
     OpenAccMode, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyXattr, Request, Session,
@@ -21,19 +20,12 @@ use fuser::{
 };
 use sys::Pid;
 use sys::namespaces::mounts::{self, Attributes};
-use sys::proc::{Counters, Proc, Task};
+use sys::proc::{Proc, Task};
+
+use super::proc_text;
 
 const DEVICE: &str = "/dev/fuse";
 const CAP_SYS_PTRACE: u64 = 1 << 19;
-
-// The fields of proc_pid_stat(5), by their numbers there.
-const STATE: usize = 3;
-/// The minor faults, major faults, user time and system time.
-const OWN_COUNTERS: [usize; 4] = [10, 12, 14, 15];
-const CHILDREN_COUNTERS: [usize; 4] = [11, 13, 16, 17];
-const START_TIME: usize = 22;
-/// The addresses that only a process which may trace the task can see, and the values that others get.
-const PROTECTED: [(std::ops::RangeInclusive<usize>, u64); 4] = [(26..=27, 1), (28..=30, 0), (35..=35, 0), (45..=52, 0)];
 
 /// Whether this machine can mount the file system.
 pub(crate) fn is_available() -> bool {
@@ -49,6 +41,7 @@ fn open_device() -> io::Result<File> {
 pub(super) struct Original {
     /// Its real file.
     pub path: PathBuf,
+    pub file: AccountFile,
     /// Its process, in the job and in the shim's namespace.
     pub process: (u32, Pid),
     pub subject: Subject,
@@ -74,12 +67,12 @@ impl Files {
 pub(super) fn mount(files: Files, ledger: Ledger) -> io::Result<OwnedFd> {
     let device = open_device()?;
     let options = format!("fd={},rootmode=40500,user_id=0,group_id=0,allow_other", device.as_raw_fd());
-    let mount = mounts::make("fuse", sys::mountinfo::STAT_COVERS, options.as_bytes())?;
-    mounts::add_attributes(std::os::fd::AsFd::as_fd(&mount), Attributes::READ_ONLY | Attributes::NO_EXEC)?;
+    let mount = mounts::make("fuse", sys::mountinfo::TASK_COVERS, options.as_bytes())?;
+    mounts::add_attributes(mount.as_fd(), Attributes::READ_ONLY | Attributes::NO_EXEC)?;
     let server = Server { files, ledger, open: Mutex::default() };
     // The kernel aborts the requests only when the device is closed. A killed shim whose other thread waits for a response
     // would never close it.
-    sys::helper_thread::spawn_with_own_table("stat files", device.into(), move |device| {
+    sys::helper_thread::spawn_with_own_table("proc files", device.into(), move |device| {
         drop(Session::from_fd(server, device, SessionACL::All, fuser::Config::default()).and_then(Session::run));
     })?;
     Ok(mount)
@@ -100,8 +93,9 @@ impl Server {
             _ => (FileType::RegularFile, fs::metadata(self.files.get(ino)?.path).ok()),
         };
         let (uid, gid) = real.as_ref().map_or((0, 0), |real| (real.uid(), real.gid()));
+        let perm = real.as_ref().map_or(0o444, |real| (real.mode() & 0o777) as u16);
         let time = real.and_then(|real| real.modified().ok()).unwrap_or(SystemTime::UNIX_EPOCH);
-        let (atime, mtime, ctime, crtime, perm) = (time, time, time, time, 0o444);
+        let (atime, mtime, ctime, crtime) = (time, time, time, time);
         let (size, blocks, nlink, rdev, blksize, flags) = (0, 0, 1, 0, 1024, 0);
         Ok(FileAttr {
             ino,
@@ -122,41 +116,52 @@ impl Server {
         })
     }
 
-    fn text(&self, request: &Request, inode: INodeNo, file: &File) -> Result<Vec<u8>, Errno> {
-        let Original { process: (process, pid), subject, .. } = self.files.get(inode)?;
-        let mut buffer = [0; 4096];
-        let length = file.read_at(&mut buffer, 0)?;
-        let may_trace = request.uid() == Some(file.metadata()?.uid())
-            || Proc::own().status(Task::Process(request.pid())).is_ok_and(|reader| {
-                reader.process == pid.as_raw().unsigned_abs()
-                    || request.uid() == Some(0) && reader.effective & CAP_SYS_PTRACE != 0
-            });
-        let carried = |start_time| [subject, Subject::Children(process)].map(|it| self.ledger.carried(it, start_time));
-        correct(&buffer[..length], carried, may_trace).ok_or(Errno::EIO)
+    fn text(&self, request: &Request, inode: INodeNo, mut file: &File) -> Result<Vec<u8>, Errno> {
+        let Original { file: kind, process: (process, pid), subject, .. } = self.files.get(inode)?;
+        let mut real = Vec::with_capacity(4096);
+        file.rewind().and_then(|()| file.read_to_end(&mut real))?;
+        // The read has succeeded, so the restored task still exists, and its start time needs no check.
+        let carried = |subject| self.ledger.carried(subject, 0);
+        let usage = |subject| carried(subject).unwrap_or_default().usage;
+        let (reader, main_thread) = (Task::Process(request.pid()), usage(Subject::Thread(process)));
+        let text = match kind {
+            AccountFile::Stat => carried(subject).and_then(|own| {
+                proc_text::stat(&real, own, usage(Subject::Children(process)), may_trace(request, file, pid))
+            }),
+            AccountFile::Status => {
+                let map = |name| Proc::own().read_text(reader, name).unwrap_or_default();
+                let maps = (!has_our_users(reader)).then(|| ["uid_map", "gid_map"].map(map));
+                Some(proc_text::status(&real, main_thread, maps.as_ref()))
+            }
+            AccountFile::Schedstat => proc_text::schedstat(&real, main_thread),
+            AccountFile::Io if !may_trace(request, file, pid) => return Err(Errno::EACCES),
+            AccountFile::Io => Some(proc_text::io(&real, self.ledger.carried_io(process, 0))),
+        };
+        text.ok_or(Errno::EIO)
     }
 }
 
-/// Adds the accounts of a task and of its process's children to its real `stat`. `carried` finds them by its start time.
-fn correct(real: &[u8], carried: impl Fn(u64) -> [Option<Account>; 2], may_trace: bool) -> Option<Vec<u8>> {
-    // The name may contain anything, even parentheses.
-    let (head, rest) = real.split_at(real.iter().rposition(|byte| *byte == b')')? + 1);
-    let mut fields = vec![String::new(); STATE];
-    fields.extend(str::from_utf8(rest).ok()?.split_ascii_whitespace().map(str::to_owned));
-    let [own, children] = carried(fields.get(START_TIME)?.parse().ok()?);
-    for (account, numbers) in [(own, OWN_COUNTERS), (children, CHILDREN_COUNTERS)] {
-        let Counters { minor_faults, major_faults, user_ticks, system_ticks } =
-            account.unwrap_or_default().usage.counters();
-        for (number, added) in numbers.into_iter().zip([minor_faults, major_faults, user_ticks, system_ticks]) {
-            fields[number] = fields[number].parse::<u64>().ok()?.saturating_add(added).to_string();
+/// Whether the reader of a file may trace its process, by the rules of ptrace(2).
+fn may_trace(request: &Request, file: &File, process: Pid) -> bool {
+    let (reader, process) = (Task::Process(request.pid()), process.as_raw().unsigned_abs());
+    let by_credentials = || {
+        let status = Proc::own().status(reader).ok()?;
+        if status.process == process || status.effective & CAP_SYS_PTRACE != 0 && has_our_users(reader) {
+            return Some(true);
         }
-    }
-    if let Some(own) = own {
-        fields[START_TIME] = own.start_ticks.to_string();
-    }
-    for (numbers, value) in PROTECTED.into_iter().filter(|_| !may_trace) {
-        fields.get_mut(numbers)?.fill(value.to_string());
-    }
-    Some([head, b" ", fields[STATE..].join(" ").as_bytes(), b"\n"].concat())
+        // The files of a process that isn't dumpable belong to root.
+        let (owner, theirs) = (file.metadata().ok()?, Proc::own().status(Task::Process(process)).ok()?);
+        let has_ids = theirs.uids[..3].iter().chain([&owner.uid()]).all(|uid| *uid == status.uids[3])
+            && theirs.gids[..3].iter().all(|gid| *gid == status.gids[3]);
+        Some(has_ids && theirs.permitted & !status.effective == 0)
+    };
+    request.pid() == process || by_credentials().unwrap_or(false)
+}
+
+/// Whether a task is in the shim's user namespace.
+fn has_our_users(task: Task) -> bool {
+    let namespace = |task| Proc::own().namespace(task, "user").ok();
+    namespace(task) == namespace(Task::Process(std::process::id()))
 }
 
 impl Filesystem for Server {
@@ -238,33 +243,4 @@ impl Filesystem for Server {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-#[cfg(test)]
-mod tests {
-    use checkpoint_model::image::accounts::ResourceUsage;
-
-    use super::*;
-
-    #[test]
-    fn only_the_counters_the_start_time_and_the_protected_fields_change() {
-        let line = |field: &dyn Fn(u64) -> u64| {
-            format!("7 (a) b) S {}\n", Vec::from_iter((4..=52).map(|number| field(number).to_string())).join(" "))
-        };
-        let usage = ResourceUsage { user_us: 1_009_999, major_faults: 100, ..ResourceUsage::default() };
-        let carried = |start_time| [(start_time == 22).then_some(Account { start_ticks: 5, usage }), None];
-        let corrected = |number| match number {
-            12 | 14 => number + 100,
-            22 => 5,
-            _ => number,
-        };
-        let hidden = |number| match number {
-            26 | 27 => 1,
-            28..=30 | 35 | 45.. => 0,
-            _ => corrected(number),
-        };
-        let real = line(&|number| number);
-        assert_eq!(correct(real.as_bytes(), carried, true).unwrap(), line(&corrected).as_bytes());
-        assert_eq!(correct(real.as_bytes(), carried, false).unwrap(), line(&hidden).as_bytes());
-    }
 }
