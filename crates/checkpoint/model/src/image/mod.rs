@@ -287,6 +287,9 @@ pub struct LiveProcess {
     pub memory_deny_write_execute: u64,
     /// Its membarrier(2) registrations, as reported by `MEMBARRIER_CMD_GET_REGISTRATIONS`.
     pub memory_barriers: u64,
+    /// It has the permission to use AMX (`ARCH_REQ_XCOMP_PERM`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_use_amx: bool,
     /// oom_score_adj.
     pub oom_score_adjust: i32,
     /// Coredump filter.
@@ -583,6 +586,6 @@ pub struct Scheduling {
     pub priority: u32,
     /// ioprio_get(2).
     pub io_priority: i32,
-    /// Its CPU affinity; `None` if it may run on all CPUs.
+    /// Its CPU affinity; `None` if it may run on all of the job's CPUs.
     pub affinity: Option<Vec<u32>>,
 }

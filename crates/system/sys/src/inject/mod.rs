@@ -111,6 +111,15 @@ global_asm!(
     "7:",
     ".long 0, 0, 0x80",
     ".zero 116",
+    // A second entry: one tile instruction, and then the system call in rax.
+    ".globl migd_inject_tiles",
+    "migd_inject_tiles:",
+    "ldtilecfg [rip + 6f]",
+    "tilezero tmm0",
+    "syscall",
+    // Palette 1, in which tmm0 has rows of 64 bytes, and 16 of them.
+    "6:",
+    ".quad 1, 0, 64, 0, 0, 0, 16, 0",
     ".globl migd_inject_end",
     "migd_inject_end:",
     ".popsection",
@@ -119,6 +128,7 @@ global_asm!(
 unsafe extern "C" {
     static migd_inject_begin: u8;
     static migd_inject_call: u8;
+    static migd_inject_tiles: u8;
     static migd_inject_end: u8;
 }
 
@@ -132,6 +142,11 @@ fn code() -> &'static [u8] {
 /// Offset of the `syscall` instruction in the code.
 fn call_offset() -> u64 {
     ((&raw const migd_inject_call).addr() - (&raw const migd_inject_begin).addr()) as u64
+}
+
+/// Offset of the entry that uses AMX.
+fn tiles_offset() -> u64 {
+    ((&raw const migd_inject_tiles).addr() - (&raw const migd_inject_begin).addr()) as u64
 }
 
 fn succeed(result: i64) -> io::Result<u64> {

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::OnceLock;
 
-use super::{PAGE, call_offset, code, read, succeed, write};
+use super::{PAGE, call_offset, code, read, succeed, tiles_offset, write};
 use crate::Pid;
 use crate::memory::vm::{self, Memory};
 use crate::ptrace::{Call, Stopped};
@@ -144,6 +144,12 @@ impl Region {
             Ok(Call { instruction: region.call(), number: libc::SYS_munmap, arguments, settles: true })
         };
         Stopped::call_each(threads, &call).into_iter().map(|result| succeed(result?).map(drop)).collect()
+    }
+
+    /// Makes a thread execute an AMX instruction, which overwrites its tile registers. This fails unless its process
+    /// has the permission.
+    pub fn use_tiles(self, thread: &mut Stopped) -> io::Result<()> {
+        thread.call_at(self.start + tiles_offset(), libc::SYS_getpid, [0; 6]).map(drop)
     }
 
     /// The address of a `syscall` instruction in the region.

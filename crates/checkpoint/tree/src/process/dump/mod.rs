@@ -252,6 +252,7 @@ pub(crate) fn process(
         huge_pages_disabled: injected.huge_pages_disabled,
         memory_deny_write_execute: injected.memory_deny_write_execute,
         memory_barriers: injected.memory_barriers,
+        may_use_amx: injected.may_use_amx,
         oom_score_adjust: i32::try_from(facts.oom_score_adjust).unwrap_or_default(),
         coredump_filter: u32::try_from(facts.coredump_filter).unwrap_or_default(),
         personality,

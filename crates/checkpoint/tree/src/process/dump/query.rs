@@ -15,7 +15,7 @@ use sys::ptrace::{Cause, Stopped};
 
 use super::thread::UsageQuery;
 use super::{ACTION_BYTES, ProcessInfo, SIGNAL_SET_BYTES, SIGNALS, thread};
-use crate::process::state::{ldt, memory_barriers, posix_timers};
+use crate::process::state::{amx, ldt, memory_barriers, posix_timers};
 
 /// A process's query before its syscalls have run.
 pub(crate) struct PendingQuery {
@@ -138,6 +138,7 @@ struct Query {
     huge_pages: Slot,
     deny: Slot,
     barriers: memory_barriers::Query,
+    amx: amx::Query,
     merges: Slot,
     segments: Slot,
     /// Allocates every free protection key. The kernel doesn't list a process's keys, so they are inferred from the
@@ -158,6 +159,7 @@ pub(super) struct InjectedState {
     pub huge_pages_disabled: bool,
     pub memory_deny_write_execute: u64,
     pub memory_barriers: u64,
+    pub may_use_amx: bool,
     pub settings: Vec<(i32, u64, u64)>,
     pub protection_keys: u16,
     pub has_segments: bool,
@@ -214,6 +216,7 @@ impl Query {
             huge_pages: batch.require(libc::SYS_prctl, &[libc::PR_GET_THP_DISABLE.into()]),
             deny: batch.syscall(libc::SYS_prctl, &[PR_GET_MDWE.into()]),
             barriers: memory_barriers::Query::append(batch),
+            amx: amx::Query::append(batch),
         }
     }
 
@@ -252,6 +255,7 @@ impl Query {
             huge_pages_disabled: value(self.huge_pages) != 0,
             memory_deny_write_execute: value(self.deny),
             memory_barriers: self.barriers.parse(results),
+            may_use_amx: self.amx.parse(results),
             settings: Vec::from_iter((results.raw(self.merges) == 1).then_some((PR_SET_MEMORY_MERGE, 1, 0))),
             protection_keys: self.protection_keys(results),
             // modify_ldt(2) returns errors as 32-bit values.

@@ -34,7 +34,7 @@ use sys::process::XstateComponent;
 use sys::{fd, libc};
 
 use crate::process::dump::SIGNAL_SET_BYTES;
-use crate::process::state::{ldt, memory_barriers, posix_timers, seccomp};
+use crate::process::state::{amx, ldt, memory_barriers, posix_timers, seccomp};
 use crate::process::stubs::{Stub, Stubs};
 
 pub(crate) use confinement::confine;
@@ -395,6 +395,9 @@ fn settings(stub: &Stub, live: &LiveProcess) -> SyscallBatch {
         }
     }
     memory_barriers::register(&mut batch, live.memory_barriers);
+    if live.may_use_amx {
+        amx::permit(&mut batch);
+    }
     batch
 }
 

@@ -21,6 +21,7 @@ use sys::process::XstateComponent;
 use sys::ptrace::{Register, restart};
 
 use super::thread::{Loader, set_registrations};
+use crate::process::state::amx;
 use crate::process::stubs::{Stub, Stubs};
 
 /// Threads with a larger rseq area are restored in the pause.
@@ -157,7 +158,8 @@ fn restore(stub: &mut Stub, images: &[ThreadImage], layout: &ProcessLayout, load
 /// Whether [`set_registrations`] and the [`Loader`] restore all of a thread, and can later replace all of that.
 fn is_revertible(image: &ThreadImage) -> bool {
     let is_on_signal_stack = image.alternate_stack.1 & libc::SS_ONSTACK.cast_unsigned() != 0;
-    image.settings.is_none() && image.dispatch.is_none() && image.parent_death_signal == 0 && !is_on_signal_stack
+    let is_plain = image.settings.is_none() && image.dispatch.is_none() && image.parent_death_signal == 0;
+    is_plain && !is_on_signal_stack && !amx::has_tiles(&image.xstate)
 }
 
 fn span(rseq: Rseq) -> Span {

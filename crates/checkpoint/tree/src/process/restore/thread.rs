@@ -15,7 +15,7 @@ use sys::process::{SchedulingAttributes, XstateComponent};
 use sys::ptrace::{Registers, Stopped, restart};
 
 use super::inside_root;
-use crate::process::state::xstate;
+use crate::process::state::{amx, xstate};
 use crate::process::stubs::Stub;
 
 /// Restores all threads except the main thread; they must already exist. Returns the main thread's image, unless it has
@@ -79,6 +79,7 @@ impl Loader<'_> {
             }
         };
         let state = xstate::translate(&image.xstate, self.components, local_xstate)?;
+        amx::make_room(stopped, region, &state).map_err(failed("enabling AMX"))?;
         stopped.set_xstate(&state).map_err(failed("setting vector registers"))?;
         let registers = <[u64; 27]>::try_from(image.registers.as_slice())
             .map_err(|_| Error::Image(format!("thread {} has {} registers", image.thread, image.registers.len())))?;

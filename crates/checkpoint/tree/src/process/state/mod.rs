@@ -3,6 +3,7 @@
 //! | module | content |
 //! | --- | --- |
 //! | `ldt` | local descriptor tables |
+//! | `amx` | the permission for AMX, and room for its registers |
 //! | `memory_barriers` | registrations for membarrier(2) |
 //! | `posix_timers` | timers from timer_create(2) |
 //! | `robust_futexes` | robust futex lists |
@@ -11,6 +12,7 @@
 //! | [`thread_settings`] | settings from prctl(2) and personality(2) |
 //! | `xstate` | floating-point and vector registers |
 
+pub(crate) mod amx;
 pub(crate) mod ldt;
 pub(crate) mod memory_barriers;
 pub(crate) mod posix_timers;

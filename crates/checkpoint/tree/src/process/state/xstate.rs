@@ -33,7 +33,7 @@ pub(crate) fn translate<'a>(state: &'a [u8], source: &[XstateComponent], local: 
     }
     let mut local = vec![0; local.len()];
     local[..COMMON].copy_from_slice(&state[..COMMON]);
-    let in_use = u64::from_le_bytes(std::array::from_fn(|index| state[IN_USE_AT + index]));
+    let in_use = in_use(state);
     let mut kept = in_use;
     for number in (2..64).filter(|number| in_use >> number & 1 == 1) {
         let find = |all: &[XstateComponent]| all.iter().find(|component| component.number == number).copied();
@@ -51,6 +51,11 @@ pub(crate) fn translate<'a>(state: &'a [u8], source: &[XstateComponent], local: 
     }
     local[IN_USE_AT..IN_USE_AT + 8].copy_from_slice(&kept.to_le_bytes());
     Ok(Cow::Owned(local))
+}
+
+/// The components of an XSAVE area that aren't in their initial state, as in XCR0.
+pub(crate) fn in_use(state: &[u8]) -> u64 {
+    state.get(IN_USE_AT..).and_then(<[u8]>::first_chunk).map_or(0, |bitmap| u64::from_le_bytes(*bitmap))
 }
 
 /// Whether a component is in its initial state. Some CPUs, including emulated ones, mark all components as in use.
