@@ -231,6 +231,10 @@ pub struct RunArgs {
     /// CPU limit as a number of CPUs, such as 0.5 or 2
     #[arg(long, value_name = "N", value_parser = parse_cpus, help_heading = "Isolation")]
     pub cpus: Option<u64>,
+    /// Number of CPUs that the job sees as possible. It never runs on others, so raise this to use all CPUs of a larger
+    /// node after a migration [default: those of the node on which it starts]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=8192), help_heading = "Isolation")]
+    pub possible_cpus: Option<u16>,
     /// Maximum number of processes and threads
     #[arg(
         long, visible_alias = "pids-limit", value_name = "N",

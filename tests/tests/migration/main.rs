@@ -8,6 +8,7 @@ mod convergence;
 mod deadlines;
 mod downtime_limit;
 mod faults;
+mod hardware;
 mod locks;
 mod migration_control;
 mod observable_state;

@@ -55,6 +55,9 @@ pub struct JobDefinition {
     /// The number of net threads, instead of the node's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub net_threads: Option<crate::NetThreads>,
+    /// The number of CPUs that it knows as possible, instead of those of the node on which it starts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub possible_cpus: Option<std::num::NonZeroU16>,
     /// The TCP engine. If a new job has none, its node fills in its default; see [`JobDefinition::tcp_engine`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tcp: Option<TcpEngine>,
@@ -104,6 +107,7 @@ impl JobDefinition {
             first_reader: None,
             constraints: Constraints::default(),
             net_threads: None,
+            possible_cpus: None,
             tcp: None,
             standby: None,
             failover: Failover::Manual,
@@ -178,6 +182,7 @@ impl JobDefinition {
             (!self.sysctls.is_empty(), "--sysctl"),
             (!self.labels.is_empty(), "--label"),
             (self.tcp.is_some() || self.net_threads.is_some(), "--tcp or --net-threads"),
+            (self.possible_cpus.is_some(), "--possible-cpus"),
             (self.standby.is_some() || !self.failover.is_manual(), "--standby or --failover"),
             (!self.constraints.is_empty(), "--require, --anti-affinity or --pin"),
             (self.lifecycle.remove_after_ms.is_some(), "--rm"),

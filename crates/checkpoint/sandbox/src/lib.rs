@@ -11,6 +11,7 @@
 //! | [`container`] | a root file system from an image's layers, and a PID namespace for the job's own PID 1 |
 //! | [`mounts`], [`mountinfo`], [`name_server`] | the job's configured mounts and tmpfs, its mount tables, and its `resolv.conf` |
 //! | [`namespaces`], [`sysv`], [`terminals`] | the settings and objects in its namespaces, and those that its programs created |
+//! | [`hardware`] | what it reads about its CPUs and their time stamp counter |
 //! | [`files`] | the node's files that it uses |
 //! | [`enter`] | runs code in a job's namespaces |
 //!
@@ -31,6 +32,7 @@ mod failure;
 pub mod files;
 mod framing;
 pub mod freeze;
+pub mod hardware;
 pub mod inbox;
 pub mod init;
 pub mod mountinfo;

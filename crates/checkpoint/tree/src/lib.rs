@@ -42,6 +42,7 @@ pub mod throttle;
 pub use checkpoint_descriptors::Preview;
 pub use checkpoint_memory::sink::{MemoryChunk, MemorySink, RoundStats};
 pub use checkpoint_model::clocks::{ClockOffsets, Clocks};
+pub use checkpoint_model::cpus::CpuSet;
 pub use checkpoint_model::error::{Error, LaunchFailure, Result};
 pub use checkpoint_model::exit_status::ExitStatus;
 pub use checkpoint_model::external::terminal::ExternalTerminal;

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use checkpoint_model::clocks::Clocks;
+use checkpoint_model::cpus::CpuSet;
 use checkpoint_sandbox::files::requirements::{FileIdentity, OfferedFile, Role, Storage};
 use checkpoint_sandbox::namespaces::settings::OfferedSettings;
 use checkpoint_sandbox::threads::security_labels::RequiredLabels;
@@ -47,6 +48,8 @@ struct StoredOffer {
     has_fixed_xsave_room: bool,
     #[serde(default)]
     avx512_users: Vec<u32>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cpus: Option<CpuSet>,
     /// Release 0.5 accepts pre-copied tmpfs files and shared copy-on-write pages only if these two are set.
     #[serde(default)]
     has_early_files: bool,
@@ -136,6 +139,7 @@ impl From<StoredOffer> for Offer {
             xstate_components: stored.xstate_components,
             has_fixed_xsave_room: stored.has_fixed_xsave_room,
             avx512_users: stored.avx512_users,
+            cpus: stored.cpus,
             processes: stored.processes,
             memory_bytes: stored.memory_bytes,
             clocks: stored.clocks,
@@ -164,6 +168,7 @@ impl From<Offer> for StoredOffer {
             xstate_components,
             has_fixed_xsave_room,
             avx512_users,
+            cpus,
             processes,
             memory_bytes,
             clocks,
@@ -225,6 +230,7 @@ impl From<Offer> for StoredOffer {
             xstate_components,
             has_fixed_xsave_room,
             avx512_users,
+            cpus,
             has_early_files: true,
             shares_memory: true,
             image_version,

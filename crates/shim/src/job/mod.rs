@@ -119,20 +119,24 @@ pub struct JobEnvironment {
 
 impl JobEnvironment {
     /// Creates the namespaces, the TUN device and the job's interfaces. No routes are added yet. A job that arrives has
-    /// `clocks`, and the `code` of its offer.
+    /// an offer, and clocks that continue the source's.
     pub fn create(
         shared: &Shared,
-        clocks: Option<checkpoint::ClockOffsets>,
-        code: Option<&checkpoint::accounting::OfferedCode>,
+        arrival: Option<(&checkpoint::Offer, checkpoint::ClockOffsets)>,
         engine: TcpEngine,
     ) -> anyhow::Result<JobEnvironment> {
-        let file = &shared.file;
+        let (file, (offer, clocks)) = (&shared.file, arrival.unzip());
+        let (cpus, code) = (offer.and_then(|offer| offer.cpus.clone()), offer.and_then(|offer| offer.code.as_ref()));
         let definition = JobDefinition::read(&shared.paths).context("can't read the job's definition")?;
+        let requested =
+            definition.as_ref().and_then(|it| it.possible_cpus).map(|count| (0..count.get().into()).collect());
+        let cpus = cpus.or(requested);
         let spec = |filter| SandboxSpec {
             hostname: definition.as_ref().and_then(JobDefinition::hostname).unwrap_or(&file.spec.name).to_owned(),
             addresses: file.addresses(),
             hidden: hidden(&file.control),
             clock_offsets: clocks,
+            cpus: cpus.clone(),
             filter: Some(code.map(|code| code.extend_filter(&filter)).unwrap_or(filter)),
         };
         let storage = mounts::read(shared)?;
@@ -147,7 +151,9 @@ impl JobEnvironment {
         shared.lease.set_init(sandbox.init_pid()).context("can't open the job's init")?;
         if let Some(group) = shared.group.get() {
             group.admit(sandbox.init_pid()).context("can't move the job into its cgroup")?;
+            setup::confine_to_cpus(group, &sandbox);
         }
+        sandbox.confine_to_cpus()?;
         let listener = sandbox.take_listener().context("the job's system call filter has no listener")?;
         if storage.storage.has_images() {
             shared.group.get().into_iter().for_each(setup::filter_devices);
@@ -241,7 +247,7 @@ impl Announced {
 
 /// Starts the job's program.
 pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
-    let environment = JobEnvironment::create(shared, None, None, shared.tcp_engine()?)?;
+    let environment = JobEnvironment::create(shared, None, shared.tcp_engine()?)?;
     let config = environment.net_config(shared)?;
     let JobEnvironment { sandbox, mut links, tun, listener, eth0: _, engine } = environment;
     let user = shared.file.spec.user.as_ref();

@@ -69,11 +69,21 @@ pub fn add(
     let cgroup = cgroup.with_context(|| format!("can't create the cgroup of container {name}"))?.map(Arc::new);
     shared.containers.lock().cgroups.extend(cgroup.clone().map(|cgroup| (name.to_owned(), cgroup)));
     cgroup.as_deref().into_iter().for_each(filter_devices);
+    cgroup.iter().for_each(|cgroup| confine_to_cpus(cgroup, sandbox));
     sandbox.add_container(name, layers, &mounts::list(storage, Some(name))?, cgroup.as_deref().map(JobCgroup::path))?;
     if own.shares_pids() {
         sandbox.container(Some(name)).share_pids();
     }
     restrict(shared, &sandbox.container(Some(name)), own, isolation)
+}
+
+/// Adds a cpuset to [`Sandbox::confine_to_cpus`], which also holds if a program widens its own affinity. Few do.
+pub fn confine_to_cpus(group: &JobCgroup, sandbox: &Sandbox) {
+    if let Some(cpus) = sandbox.inside().cpus.part_of_node()
+        && let Err(error) = group.set_cpus(&cpus.to_string())
+    {
+        tracing::info!(%error, %cpus, "only its affinity keeps the job on its possible CPUs");
+    }
 }
 
 /// Restricts a container to the usual devices.

@@ -213,8 +213,7 @@ impl<'a> Greeting<'a> {
         let storage = crate::mounts::read(shared)?.storage;
         shared.containers.lock().inode_ranges =
             containers.inode_ranges.arriving(&storage, claim.source == api::IN_FILE);
-        let mut environment =
-            JobEnvironment::create(shared, Some(clocks), process.code.as_ref(), shared.tcp_engine()?)?;
+        let mut environment = JobEnvironment::create(shared, Some((&process, clocks)), shared.tcp_engine()?)?;
         environment.expect_containers(shared, &containers)?;
         for (name, _) in containers.added {
             let path = shared.paths.output_of(Some(&name));

@@ -97,6 +97,7 @@ impl Line {
         line.option("publish", &job.network.publish);
         line.option("allow", &job.network.allow);
         line.option("net-threads", job.net_threads);
+        line.option("possible-cpus", job.possible_cpus);
         line.option("tcp", job.tcp);
         line.option("require", job.constraints.require.iter());
         line.option("anti-affinity", &job.constraints.anti_affinity);

@@ -67,6 +67,7 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
         .update_standby(&args.standby.to_update())
         .map_err(|problem| api::ApiError::new(api::ErrorKind::Invalid, problem))?;
     (definition.net_threads, definition.tcp) = (args.net_threads, args.tcp);
+    definition.possible_cpus = args.possible_cpus.and_then(std::num::NonZeroU16::new);
     args.terminal.apply(&mut definition, args.detach)?;
     args.lifecycle.apply(&mut definition, args.detach, args.ready.wait);
     // This depends on the restart policy.

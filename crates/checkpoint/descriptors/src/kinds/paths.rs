@@ -12,6 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use checkpoint_model::image::descriptors::{Kind, PathImage, PathKind};
 use checkpoint_model::job::INIT;
 use checkpoint_model::obstacles::cause::Cause;
+use checkpoint_sandbox::hardware;
 use checkpoint_sandbox::mounts::tmpfs;
 use checkpoint_sandbox::name_server::{HOSTS, RESOLV_CONF};
 use serde_bytes::ByteBuf;
@@ -66,12 +67,15 @@ pub(crate) fn is_terminal(status: &Status) -> bool {
     status.file_type() == libc::S_IFCHR && matches!(major, 2..=5 | 136..=143)
 }
 
-/// Whether the file is in procfs, sysfs or a cgroup file system, or covers a file of procfs.
+/// Whether the file is in procfs, sysfs or a cgroup file system, or covers one that is.
 pub(crate) fn is_generated(seen: &ScannedFile) -> io::Result<bool> {
     const PROC: i64 = 0x9fa0;
     const SYSFS: i64 = 0x6265_6572;
     const CGROUP: i64 = 0x0027_e0eb;
     const CGROUP2: i64 = 0x6367_7270;
+    if hardware::may_be_cover(&seen.link) && fd::file_system(seen.file()?.as_fd())? == libc::TMPFS_MAGIC {
+        return Ok(true);
+    }
     // Check the path first, because fstatfs(2) would need a duplicate of every fd.
     if !seen.link.starts_with(b"/proc/") && !seen.link.starts_with(b"/sys/") && seen.link != b"/proc" {
         return Ok(false);

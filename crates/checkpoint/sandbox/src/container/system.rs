@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
+use checkpoint_model::cpus::CpuSet;
 use sys::namespaces::mounts::{self, Attributes};
 use sys::namespaces::{self, Namespaces, helper_process};
 use sys::{Pid, libc};
@@ -12,6 +13,7 @@ use sys::{Pid, libc};
 use super::CGROUPS;
 use super::files::{self, DEVICES};
 use super::root::ContainerRoot;
+use crate::hardware;
 
 pub(crate) const PROC: &str = "/proc";
 const MASKED_IN_SYS: [&str; 2] = ["/sys/firmware", "/sys/devices/virtual/powercap"];
@@ -31,7 +33,7 @@ const READ_ONLY_IN_PROC: [&str; 5] = ["bus", "fs", "irq", "sys", "sysrq-trigger"
 
 /// Has init leave the node's file systems for the provisional root. `/proc` is init's own afterwards. `entered`
 /// runs before anything is mounted in that root.
-pub(crate) fn enter(root: ContainerRoot, entered: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+pub(crate) fn enter(root: ContainerRoot, cpus: &CpuSet, entered: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     // The binds are read-only, so that the container can use the node's devices but not change their modes.
     let shown = DEVICES.into_iter().filter(|path| Path::new(path).exists());
     let shown = shown.map(|path| Ok((path, bind_read_only(Path::new(path))?))).collect::<io::Result<Vec<_>>>()?;
@@ -42,6 +44,7 @@ pub(crate) fn enter(root: ContainerRoot, entered: impl FnOnce() -> io::Result<()
     namespaces::mount_virtual("sysfs", Path::new("/sys"), "")?;
     mounts::add_attributes(File::open("/sys")?.as_fd(), Attributes::READ_ONLY)?;
     MASKED_IN_SYS.iter().try_for_each(|path| namespaces::hide(Path::new(path)))?;
+    hardware::cover_sys(cpus)?;
     let top = File::open("/")?;
     for (path, mount) in shown {
         // Otherwise the node's later mounts would appear in it, and be writable.
@@ -79,7 +82,7 @@ pub(crate) fn mount_proc(root: &Path) -> io::Result<()> {
             Err(_) => {}
         }
     }
-    Ok(())
+    hardware::cover_proc()
 }
 
 /// [`mount_proc`] from outside, for a PID namespace that has its first process.

@@ -6,6 +6,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
+use checkpoint_model::cpus::CpuSet;
 use sys::namespaces::mounts::{self, Attributes, Propagation};
 use sys::namespaces::{self, Namespaces};
 use sys::{helper_thread, libc};
@@ -29,6 +30,7 @@ pub(crate) struct Plan<'a> {
     pub hidden: &'a [PathBuf],
     /// The directory of the container's cgroup; without one it sees init's.
     pub cgroup: Option<&'a Path>,
+    pub cpus: &'a CpuSet,
 }
 
 /// Returns the detached tree on a provisional root, and its mount points with symbolic links resolved.
@@ -59,7 +61,7 @@ pub(crate) fn build(init: BorrowedFd<'_>, plan: &Plan<'_>) -> io::Result<(OwnedF
         namespaces::make_mounts_slave()?;
         let mut own = Detached::open(&of_node, plan.hidden, true)?;
         of_hub.into_iter().for_each(|(tree, mount)| own.add(mount, tree));
-        system::enter(root, || own.confine(plan.mounts))?;
+        system::enter(root, plan.cpus, || own.confine(plan.mounts))?;
         for (place, mount) in &shared {
             mounts::attach(mount.as_fd(), pin(place)?.as_fd(), b"")?;
             mounts::set_propagation(mount.as_fd(), Propagation::Private, false)?;

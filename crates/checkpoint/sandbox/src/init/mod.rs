@@ -40,7 +40,7 @@ use crate::failure::{Failure, during};
 use crate::framing::{receive, send};
 use crate::mounts::{detached, tmpfs};
 use crate::name_server::BYPASSES;
-use crate::terminals;
+use crate::{hardware, terminals};
 
 /// The entry point for `/proc/self/exe init`. Must be called while the process is single-threaded. Returns when the
 /// sandbox is closed.
@@ -131,7 +131,7 @@ fn run(channels: &Channels) -> Result<(), Failure> {
         Some(number) => attachments
             .take(number)
             .map(ContainerRoot::received)
-            .and_then(|root| system::enter(root, || job_mounts.confine(&begin.mounts)))
+            .and_then(|root| system::enter(root, &begin.cpus, || job_mounts.confine(&begin.mounts)))
             .map_err(during("entering the container's root"))?,
         None => cover_node(&begin)?,
     }
@@ -203,6 +203,8 @@ fn cover_node(begin: &Begin) -> Result<(), Failure> {
         // Not fatal: the job then finds the node's network interfaces in /sys.
         log(&format!("failed to mount the job's own /sys: {error}"));
     }
+    hardware::cover_sys(&begin.cpus).map_err(during("covering files of /sys"))?;
+    hardware::cover_proc().map_err(during("covering /proc/cpuinfo"))?;
     let hide = |place: &PathBuf| namespaces::hide(place).map_err(during(&format!("hiding {}", place.display())));
     begin.hidden.iter().try_for_each(hide)
 }

@@ -8,6 +8,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 
 use checkpoint_model::clocks::ClockOffsets;
+use checkpoint_model::cpus::CpuSet;
 use checkpoint_model::exit_status::{ExitStatus, Root};
 use serde::{Deserialize, Serialize};
 use sys::process::clone::{Launch, LaunchOptions, ResourceLimits};
@@ -35,6 +36,7 @@ pub(crate) struct Begin {
     pub mounts: Vec<Mount>,
     pub name_server: Option<NameServer>,
     pub filter: Option<Program>,
+    pub cpus: CpuSet,
     /// The owner's fd of a container's provisional root.
     pub root: Option<i32>,
     /// The owner's fd of the receiving end of the [inbox](crate::inbox).

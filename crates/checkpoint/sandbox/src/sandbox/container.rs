@@ -100,7 +100,8 @@ impl Sandbox {
             return Err(Error::Refused(format!("{name:?} can't be the name of a further container")));
         }
         self.open_hub()?;
-        let (plan, root) = (tree::Plan { layers: &layers, mounts, hidden: &self.hidden, cgroup }, &container.root);
+        let (root, cpus) = (&container.root, &self.inside().cpus);
+        let plan = tree::Plan { layers: &layers, mounts, hidden: &self.hidden, cgroup, cpus };
         let points = tree::build(self.init_pidfd.as_fd(), &plan)
             .and_then(|(tree, points)| self.in_mounts(|| hub::attach(&tree, root)).map(|()| points))
             .map_err(|error| Error::system(format!("mounting the files of container {name}"), error))?;

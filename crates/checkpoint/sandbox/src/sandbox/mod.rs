@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use checkpoint_model::clocks::ClockOffsets;
+use checkpoint_model::cpus::{self, CpuSet};
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::exit_status::{ExitStatus, Root};
 use checkpoint_model::external::terminal::ExternalTerminal;
@@ -64,6 +65,8 @@ pub struct SandboxSpec {
     pub filter: Option<sys::process::seccomp::Program>,
     /// Offsets of its clocks; `None` leaves it in the caller's time namespace.
     pub clock_offsets: Option<ClockOffsets>,
+    /// Its possible CPUs, if they aren't the node's. See [`Sandbox::confine_to_cpus`].
+    pub cpus: Option<CpuSet>,
 }
 
 /// An event that a sandbox's init reports.
@@ -156,7 +159,16 @@ impl Sandbox {
             .spawn()
             .map_err(|error| Error::system("starting init", error))?;
 
-        let started = configure_init(&requests, spec.clone(), mounts.to_vec(), name_server, root.as_ref(), &ends.1);
+        let cpus = spec.cpus.clone().or_else(|| CpuSet::read(cpus::POSSIBLE));
+        let cpus = cpus.unwrap_or_else(|| sys::process::affinity(sys::process::CALLER).into_iter().flatten().collect());
+        let started = configure_init(
+            &requests,
+            (spec.clone(), cpus.clone()),
+            mounts.to_vec(),
+            name_server,
+            root.as_ref(),
+            &ends.1,
+        );
         let ended = launcher.wait().map_err(|error| Error::system("waiting for init's launcher", error))?;
         let StartedInit { init, listener, inbox, mount_points } = started?;
         if !ended.success() {
@@ -195,6 +207,7 @@ impl Sandbox {
                     tracers: Tracers::default(),
                     watched: Watched::default(),
                     clock_offsets: spec.clock_offsets.unwrap_or_default(),
+                    cpus,
                     chooses_timer_ids,
                     initial_mounts: InitialMounts::of(init, mount_points, root.is_some()),
                     containers: Containers::new(layers.flatten()),
@@ -209,6 +222,20 @@ impl Sandbox {
             sandbox.listener = Some(listener);
         }
         Ok(sandbox)
+    }
+
+    /// Keeps all future processes off the node's CPUs that aren't among the job's possible ones, by the affinity that
+    /// they inherit from init. Call it when init is in its cgroup, because entering one can reset the affinity.
+    ///
+    /// # Errors
+    /// If no CPU remains.
+    pub fn confine_to_cpus(&self) -> Result<()> {
+        let cpus = &self.inside().cpus;
+        if cpus.part_of_node().is_none() {
+            return Ok(());
+        }
+        sys::process::set_affinity(self.init, &cpus.usable())
+            .map_err(|error| Error::system(format!("confining the job to its possible CPUs {cpus}"), error))
     }
 
     /// Takes the seccomp notification listener. Returns `None` if it was already taken or there is no filter.
@@ -508,7 +535,7 @@ struct StartedInit {
 /// Sends the configuration to init's launcher and to init, and waits until init is ready.
 fn configure_init(
     requests: &File,
-    spec: SandboxSpec,
+    (spec, cpus): (SandboxSpec, CpuSet),
     mounts: Vec<Mount>,
     name_server: Option<NameServer>,
     root: Option<&ContainerRoot>,
@@ -516,9 +543,10 @@ fn configure_init(
 ) -> Result<StartedInit> {
     let lost = |error: io::Error| Error::Init(format!("it exited during setup ({error})"));
     send(requests, &Setup { clock_offsets: spec.clock_offsets }).map_err(lost)?;
-    let SandboxSpec { hostname, addresses, hidden, filter, clock_offsets: _ } = spec;
+    let SandboxSpec { hostname, addresses, hidden, filter, clock_offsets: _, cpus: _ } = spec;
     let root = root.map(ContainerRoot::number);
-    let begin = Begin { hostname, addresses, hidden, mounts, name_server, filter, root, inbox: inbox.as_raw_fd() };
+    let begin =
+        Begin { hostname, addresses, hidden, mounts, name_server, filter, cpus, root, inbox: inbox.as_raw_fd() };
     attachments::send(requests, &begin).map_err(lost)?;
     let mut init = None;
     let mut ready = None;

@@ -9,6 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use checkpoint_model::clocks::{ClockOffsets, Clocks};
+use checkpoint_model::cpus::CpuSet;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::image::accounts::{Account, ResourceUsage, TICK_NS};
 use checkpoint_model::job::{INIT, TrackedProcess};
@@ -50,6 +51,8 @@ pub struct SandboxView {
     pub watched: Watched,
     /// The offsets of its time namespace.
     pub clock_offsets: ClockOffsets,
+    /// Its possible CPUs.
+    pub cpus: CpuSet,
     /// Whether the kernel lets a process choose its POSIX timer IDs.
     pub chooses_timer_ids: bool,
     /// The mounts that the job didn't create.

@@ -151,6 +151,9 @@ fn machine_mismatches(offer: &Offer, chooses_timer_ids: bool) -> Vec<Mismatch> {
     if offer.has_fixed_xsave_room && own.xstate_features & !source.xstate_features & machine::SAVED_BY_GLIBC != 0 {
         mismatches.push(Mismatch::XsaveSize);
     }
+    if let Some(cpus) = offer.cpus.as_ref().filter(|cpus| cpus.usable().is_empty()) {
+        mismatches.push(Mismatch::CpuNumbers { possible: cpus.to_string() });
+    }
     if offer.page_bytes != 4096 {
         mismatches.push(Mismatch::PageSize { page_bytes: offer.page_bytes });
     }

@@ -28,6 +28,11 @@ pub enum Mismatch {
     },
     /// The target's CPU saves more register state than the job's C library has reserved space for.
     XsaveSize,
+    /// The target's daemon may use none of the job's possible CPUs.
+    CpuNumbers {
+        /// Their list.
+        possible: String,
+    },
     /// The page size differs.
     PageSize {
         /// The job's page size in bytes.
@@ -114,6 +119,7 @@ impl Mismatch {
             Mismatch::CpuFeatures { .. } => "cpu_features",
             Mismatch::RegisterState { .. } => "register_state",
             Mismatch::XsaveSize => "xsave_size",
+            Mismatch::CpuNumbers { .. } => "cpu_numbers",
             Mismatch::PageSize { .. } => "page_size",
             Mismatch::Vdso { .. } => "vdso",
             Mismatch::Fuse => "fuse",
@@ -137,6 +143,9 @@ impl Mismatch {
             Mismatch::CpuFeatures { .. } | Mismatch::RegisterState { .. } | Mismatch::XsaveSize => {
                 "set the same cpu-baseline in /etc/migd/migd.toml on all nodes, restart migd on them, then restart the job"
                     .into()
+            }
+            Mismatch::CpuNumbers { .. } => {
+                "run the job again with --possible-cpus and the target's number of CPUs".into()
             }
             Mismatch::PageSize { .. } => return None,
             Mismatch::Vdso { .. } => "upgrade migd on the source and restart the job, or boot the same kernel on both nodes".into(),
@@ -177,6 +186,9 @@ impl fmt::Display for Mismatch {
             }
             Mismatch::XsaveSize => {
                 f.write_str("the CPU has more registers than the job's C library has reserved space for")
+            }
+            Mismatch::CpuNumbers { possible } => {
+                write!(f, "the job knows only the CPUs {possible}, and the daemon's affinity has none of them")
             }
             Mismatch::PageSize { page_bytes } => write!(f, "the job's page size of {page_bytes} bytes isn't supported"),
             Mismatch::Vdso { source_kernel, target_kernel } => {

@@ -1,6 +1,7 @@
 //! The description of a job that the source sends before copying anything, so that the target can reject it cheaply.
 
 use checkpoint_model::clocks::Clocks;
+use checkpoint_model::cpus::CpuSet;
 use checkpoint_model::image::layout::MappedFile;
 use checkpoint_sandbox::files::requirements::{OfferedFile, Role};
 use checkpoint_sandbox::namespaces::settings::OfferedSettings;
@@ -37,6 +38,8 @@ pub struct Offer {
     pub has_fixed_xsave_room: bool,
     /// Processes that have recently used AVX-512.
     pub avx512_users: Vec<u32>,
+    /// The job's possible CPUs, which the target's sandbox needs too. Without them the job gets the target's.
+    pub cpus: Option<CpuSet>,
 
     pub processes: Vec<ProcessSummary>,
     /// The memory in use by all processes.

@@ -261,6 +261,7 @@ pub(crate) fn offer(inside: &SandboxView, processes: &[TrackedProcess]) -> Resul
         vdso_image: vdso::own().to_vec(),
         xstate_components: sys::process::xstate_components(),
         avx512_users,
+        cpus: Some(inside.cpus.clone()),
         memory_bytes: summaries.iter().map(|summary| summary.memory_bytes).sum(),
         processes: summaries,
         timer_ids,

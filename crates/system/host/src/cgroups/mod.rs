@@ -353,10 +353,29 @@ impl JobCgroup {
         remove_everywhere(&self.group)
     }
 
+    /// Restricts its processes to a list of CPUs. Call it once the cgroup exists.
+    ///
+    /// # Errors
+    /// If the controller `cpuset` is unavailable, or the lender of this cgroup chooses its CPUs.
+    pub fn set_cpus(&self, list: &str) -> io::Result<()> {
+        let release = sys::process::kernel_release();
+        let version = Vec::from_iter(release.split(['.', '-']).take(2).map_while(|number| number.parse::<u32>().ok()));
+        // Before Linux 6.2, enabling the controller would reset the affinities in all other jobs.
+        if version[..] < [6, 2][..] || self.loans.is_some() && !self.has_init {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        self.enable_above(["cpuset"].into_iter())?;
+        fs::write(self.group.join("cpuset.cpus"), list)
+    }
+
     fn enable_controllers(&self, limits: &Limits) -> io::Result<()> {
+        self.enable_above(limits.controllers())
+    }
+
+    fn enable_above<'a>(&self, mut controllers: impl Iterator<Item = &'a str>) -> io::Result<()> {
         // The service's cgroup, the parent of all jobs' cgroups, and the parent of this one.
         let above: Vec<_> = self.group.ancestors().skip(1).take(3).collect();
-        limits.controllers().try_for_each(|controller| above.iter().rev().try_for_each(|it| enable(it, controller)))
+        controllers.try_for_each(|controller| above.iter().rev().try_for_each(|it| enable(it, controller)))
     }
 
     /// Creates the cgroup and moves a process into it. The process's future children inherit it.

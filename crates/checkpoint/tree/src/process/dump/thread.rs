@@ -53,7 +53,7 @@ impl<'a> ThreadDump<'a> {
         filters: &'a mut Filters,
         deadline: Deadline,
     ) -> ThreadDump<'a> {
-        let cpus = sys::process::affinity(sys::process::CALLER).unwrap_or_default();
+        let cpus = inside.cpus.usable();
         ThreadDump { inside, process, region, filters, deadline, now: inside.clocks(), cpus }
     }
 

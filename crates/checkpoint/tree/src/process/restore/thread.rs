@@ -1,8 +1,9 @@
 //! Restores threads.
 
-use std::cell::OnceCell;
+use std::cell::{LazyCell, OnceCell};
 
 use checkpoint_model::clocks::Clocks;
+use checkpoint_model::cpus::CpuSet;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::image::namespaces::Namespaces;
 use checkpoint_model::image::{Credentials, LiveProcess, Scheduling, ThreadFsContext, ThreadImage, thread_settings};
@@ -30,7 +31,7 @@ pub(super) fn set_up<'a>(
     let Stub { process, region, leader, threads, early_threads, .. } = stub;
     let (process, region, images) = (*process, *region, &live.threads);
     let schedule = |stopped: &Stopped, image: &ThreadImage| {
-        set_scheduling(stopped.thread(), &image.scheduling)
+        set_scheduling(stopped.thread(), &image.scheduling, &loader.inside.cpus)
             .map_err(|error| Error::process(process, "setting a thread's scheduling attributes", error))
     };
     let settings = |stopped: &Stopped, image: &ThreadImage| {
@@ -270,7 +271,7 @@ fn set_capabilities(batch: &mut SyscallBatch, effective: u64, permitted: u64, in
     batch.require(libc::SYS_capset, &[header.into(), sets.into()]);
 }
 
-fn set_scheduling(thread: sys::Pid, scheduling: &Scheduling) -> std::io::Result<()> {
+fn set_scheduling(thread: sys::Pid, scheduling: &Scheduling, possible: &CpuSet) -> std::io::Result<()> {
     let Scheduling { policy, flags, nice, priority, io_priority, affinity } = scheduling;
     if (*policy, *flags, *nice, *priority) != (0, 0, 0, 0) {
         let attributes = SchedulingAttributes {
@@ -286,26 +287,18 @@ fn set_scheduling(thread: sys::Pid, scheduling: &Scheduling) -> std::io::Result<
         sys::process::set_io_priority(thread, *io_priority)?;
     }
     if let Some(cpus) = affinity
-        && let Err(error) = sys::process::set_affinity(thread, &on_this_node(cpus)?)
+        && let Err(error) = sys::process::set_affinity(thread, &on_this_node(cpus, possible))
     {
-        // The target may have none of these CPUs; the thread then runs on any of the target's.
+        // The target may have none of these CPUs; the thread then runs on any of the job's.
         tracing::debug!(thread = thread.as_raw(), %error, "failed to restore a thread's CPU affinity");
     }
     Ok(())
 }
 
-/// Those of `cpus` that belong to this node: the daemon's, and the isolated ones (`isolcpus`), which no process has by
-/// default.
-fn on_this_node(cpus: &[u32]) -> std::io::Result<Vec<u32>> {
-    let own = sys::process::affinity(sys::process::CALLER)?;
-    if cpus.iter().all(|cpu| own.contains(cpu)) {
-        return Ok(cpus.to_vec());
-    }
-    let isolated = std::fs::read_to_string("/sys/devices/system/cpu/isolated").unwrap_or_default();
-    let range = |text: &str| {
-        let (first, last) = text.split_once('-').unwrap_or((text, text));
-        Some(first.parse::<u32>().ok()?..=last.parse().ok()?)
-    };
-    let isolated: Vec<_> = isolated.trim().split(',').filter_map(range).collect();
-    Ok(cpus.iter().copied().filter(|cpu| own.contains(cpu) || isolated.iter().any(|it| it.contains(cpu))).collect())
+/// Those of `cpus` that are `possible` and belong to this node: the daemon's, and the isolated ones (`isolcpus`), which
+/// no process has by default.
+fn on_this_node(cpus: &[u32], possible: &CpuSet) -> Vec<u32> {
+    let own = possible.usable();
+    let isolated = LazyCell::new(|| CpuSet::read("/sys/devices/system/cpu/isolated").unwrap_or_default());
+    cpus.iter().copied().filter(|cpu| own.contains(cpu) || possible.contains(*cpu) && isolated.contains(*cpu)).collect()
 }
