@@ -6,7 +6,7 @@ LIVE := $(RUN) --live
 MPI_PACKAGES := gcc mpich libmpich-dev openmpi-bin libopenmpi-dev
 SERVER_PACKAGES := python3-sqlalchemy liblucene8-java dovecot-imapd jupyter-server python3-ipykernel \
 	minetest-server apache2 php-fpm mariadb-server rabbitmq-server python3-requests python3-websocket python3-pymysql python3-celery \
-	samba smbclient trafficserver python3-psycopg2 jq
+	samba smbclient trafficserver python3-psycopg2 jq patroni python3-etcd
 WEEK_PACKAGES := python3-psycopg2 python3-redis logrotate
 
 unit: nextest test-packages ## Run the tests of all crates, without the system tests (needs root)

@@ -65,6 +65,8 @@ part-programs:
 
 part-servers part-servers-kernel:
 	@$(call need-packages,$(SERVER_PACKAGES))
+	@command -v npm >/dev/null || $(call skip,needs Node.js 26 with npm)
+	npm install --silent --no-package-lock --prefix tests/servers/jobs/node
 	$(SLOW_TESTS)
 
 # The test files that call `tests::repetitions`, at full length.

@@ -159,6 +159,9 @@ table! {
         python_plain: "python_plain";
         java: "java";
         postgresql: "postgresql";
+        patroni: "patroni";
+        node: "node";
+        java_children: "java_children";
     }
 }
 
