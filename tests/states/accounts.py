@@ -53,7 +53,7 @@ def readings(clocks, tasks):
         found[f"raw clock {index}"] = [raw(CLOCK_GETTIME, "2q", clock)[1]]
     for index, task in enumerate(tasks):
         found[f"stat {index}"] = [int(field) for field in stat(*task)[COUNTERS]]
-    found["status"] = [int(status(field)[0]) for field in ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches", "VmHWM")]
+    found["status"] = [int(status(field)[0]) for field in ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches")]
     found["io"] = [int(word) for word in Path("/proc/self/io").read_text().split()[1::2]]
     found["schedstat"] = [int(Path("/proc/self/schedstat").read_text().split()[0])]
     return found
@@ -78,10 +78,11 @@ def usage_by_each_interface():
     compute()
     until(lambda: time.clock_gettime(clock_of(child)) > 0.1)
     sources = [clock_of(child), time.pthread_getcpuclockid(thread.ident)], [("self",), (child,), ("self", thread.native_id)]
+    bytearray(b"x" * (64 << 20))
     before = readings(*sources)
     yield
     after = readings(*sources)
-    print(decreased(before, after))
+    print(decreased(before, after), int(status("VmHWM")[0]) > 60 << 10)
     compute()
     print([name for name, values in readings(*sources).items() if name.endswith(("times", " 0")) and values == after[name]])
 

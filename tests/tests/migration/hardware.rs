@@ -74,6 +74,9 @@ fn a_job_stays_on_its_possible_cpus_on_larger_nodes() {
     for (from, to) in [("A", "B"), ("B", "C")] {
         fixture.move_job("small", from, to);
         assert_eq!(job.run("os.sched_getaffinity(0), os.sched_getaffinity(child.pid)"), "({0}, {0})");
+        job.run("for process in 0, child.pid: os.sched_setaffinity(process, range(1024))");
+        assert_eq!(job.run("os.sched_getaffinity(0), os.sched_getaffinity(child.pid)"), "({0}, {0})");
+        assert_eq!(job.run("subprocess.getstatusoutput('taskset -c 1 true')[0]"), "1");
         assert_eq!(job.run(&format!("subprocess.getoutput('cat {CPU}/possible; nproc').split()")), "['0', '1']");
         assert_eq!(exec(&fixture, "small", DESCRIBE), ON_ONE_CPU);
     }

@@ -19,6 +19,7 @@
 //! | `stored` | the encoded form of an offer |
 //! | [`process`] | dump and restore of processes and threads |
 //! | [`accounting`] | keeps their start times and resource usage |
+//! | [`trapped`] | executes the system calls whose results a migration would change |
 //! | [`throttle`] | slows down threads that dirty memory faster than it is copied |
 //! | [`files`] | paths that the job needs on the target, and its tmpfs mounts |
 //!
@@ -38,6 +39,7 @@ pub mod source;
 mod stored;
 pub mod target;
 pub mod throttle;
+pub mod trapped;
 
 pub use checkpoint_descriptors::Preview;
 pub use checkpoint_memory::sink::{MemoryChunk, MemorySink, RoundStats};

@@ -32,8 +32,9 @@ pub struct NetConfig {
     pub site: CaptureSite,
     /// The job's user and group ID, for the rules of the node's firewall that match a socket's owner.
     pub owner: (u32, u32),
-    /// Receives the calls of clock_gettime(2), getrusage(2) and times(2), if the caller has added them to the filter.
-    pub usage_calls: Option<Sender<Notification>>,
+    /// Receives the calls of clock_gettime(2), getrusage(2), times(2) and sched_setaffinity(2), if the caller has added
+    /// them to the filter.
+    pub added_calls: Option<Sender<Notification>>,
 }
 
 impl Default for NetConfig {
@@ -44,7 +45,7 @@ impl Default for NetConfig {
             namespace: None,
             init_pid: None,
             eth0: None,
-            usage_calls: None,
+            added_calls: None,
             multicast: Vec::new(),
             site: CaptureSite::default(),
             owner: (0, 0),

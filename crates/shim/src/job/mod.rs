@@ -13,7 +13,7 @@ pub(crate) mod setup;
 pub(crate) mod supervise;
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use api::{EnvironmentFile, Exit, ExitFile, JobDefinition, JobSpec, NetworkRules, ShimEvent, TcpEngine, request};
+use checkpoint::trapped::TrappedCalls;
 use checkpoint::{ExitStatus, External, ExternalKey, FdKind, Identity, Launch, Sandbox, SandboxSpec};
 use host::cgroups::JobCgroup;
 use identity::LinkEnd;
@@ -115,6 +116,7 @@ pub struct JobEnvironment {
     pub(super) listener: OwnedFd,
     pub(super) eth0: OwnedFd,
     pub(super) engine: Engine,
+    trapped: TrappedCalls,
 }
 
 impl JobEnvironment {
@@ -126,18 +128,19 @@ impl JobEnvironment {
         engine: TcpEngine,
     ) -> anyhow::Result<JobEnvironment> {
         let (file, (offer, clocks)) = (&shared.file, arrival.unzip());
-        let (cpus, code) = (offer.and_then(|offer| offer.cpus.clone()), offer.and_then(|offer| offer.code.as_ref()));
+        let (cpus, code) = (offer.and_then(|offer| offer.cpus.clone()), offer.and_then(|offer| offer.code.clone()));
         let definition = JobDefinition::read(&shared.paths).context("can't read the job's definition")?;
         let requested =
             definition.as_ref().and_then(|it| it.possible_cpus).map(|count| (0..count.get().into()).collect());
         let cpus = cpus.or(requested);
+        let trapped = TrappedCalls::new(code, cpus.as_ref());
         let spec = |filter| SandboxSpec {
             hostname: definition.as_ref().and_then(JobDefinition::hostname).unwrap_or(&file.spec.name).to_owned(),
             addresses: file.addresses(),
             hidden: hidden(&file.control),
             clock_offsets: clocks,
             cpus: cpus.clone(),
-            filter: Some(code.map(|code| code.extend_filter(&filter)).unwrap_or(filter)),
+            filter: Some(trapped.add_to(&filter)),
         };
         let storage = mounts::read(shared)?;
         let mounts = mounts::list(&storage, None)?;
@@ -181,7 +184,7 @@ impl JobEnvironment {
                 .set_sysctl(&sysctl.name, &sysctl.value)
                 .with_context(|| format!("can't set --sysctl {sysctl} for job {job} on node {node}"))?;
         }
-        Ok(JobEnvironment { sandbox, links, tun, listener, eth0, engine })
+        Ok(JobEnvironment { sandbox, links, tun, listener, eth0, engine, trapped })
     }
 
     /// Prepares for the added containers of a job that arrives.
@@ -206,7 +209,7 @@ impl JobEnvironment {
             namespace: Some(self.sandbox.net_namespace().try_clone_to_owned()?),
             init_pid: Some(self.sandbox.init_pid().as_raw()),
             eth0: Some(self.eth0.try_clone()?),
-            usage_calls: None,
+            added_calls: self.trapped.serve(&self.sandbox, self.listener.as_fd())?,
             multicast: if shared.file.spec.isolation.multicast { self.links.multicast()? } else { Vec::new() },
             owner: shared.file.spec.user.as_ref().map_or((0, 0), |user| (user.uid, user.gid)),
             site: CaptureSite { node: shared.file.node.name.clone(), device: self.links.device().to_string() },
@@ -249,7 +252,7 @@ impl Announced {
 pub fn launch(shared: &Arc<Shared>) -> anyhow::Result<Job> {
     let environment = JobEnvironment::create(shared, None, shared.tcp_engine()?)?;
     let config = environment.net_config(shared)?;
-    let JobEnvironment { sandbox, mut links, tun, listener, eth0: _, engine } = environment;
+    let JobEnvironment { sandbox, mut links, tun, listener, engine, .. } = environment;
     let user = shared.file.spec.user.as_ref();
     let definition = JobDefinition::read(&shared.paths).context("can't read the job's definition")?;
     if let Some(definition) = &definition

@@ -77,7 +77,7 @@ pub fn add(
     restrict(shared, &sandbox.container(Some(name)), own, isolation)
 }
 
-/// Adds a cpuset to [`Sandbox::confine_to_cpus`], which also holds if a program widens its own affinity. Few do.
+/// Adds a cpuset to [`Sandbox::confine_to_cpus`], which also holds if a process outside the job widens an affinity.
 pub fn confine_to_cpus(group: &JobCgroup, sandbox: &Sandbox) {
     if let Some(cpus) = sandbox.inside().cpus.part_of_node()
         && let Err(error) = group.set_cpus(&cpus.to_string())

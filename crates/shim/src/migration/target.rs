@@ -220,10 +220,8 @@ impl<'a> Greeting<'a> {
             output.add(name, Log::create(&path, 0).with_context(|| format!("can't create {}", path.display()))?);
         }
         let tree = checkpoint::Target::create(&mut environment.sandbox, &process)?;
-        let mut config = environment.net_config(shared)?;
-        config.usage_calls =
-            Some(checkpoint::accounting::serve(&environment.sandbox, environment.listener.try_clone()?)?);
-        let JobEnvironment { sandbox, links, tun, listener, eth0: _, engine } = environment;
+        let config = environment.net_config(shared)?;
+        let JobEnvironment { sandbox, links, tun, listener, engine, .. } = environment;
         let parts = Parts { config, links, tun, listener, arrival: engine.expect()?, output, origin };
         let sections = Sections::new(sys::proc::available_memory());
         Ok(Box::new(Receiving { claim, processes: Processes { tree, sandbox }, parts, sections }))

@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | [`covers`], [`proc_files`], [`proc_text`] | the files in `/proc/PID`, with FUSE files that are mounted over them |
 //! | [`redirects`] | the system calls of the C library and the vDSO, with code in the process |
-//! | [`trapped_calls`] | all other system calls, in the shim |
+//! | [`crate::trapped`] | all other system calls, in the shim |
 //!
 //! A job has none of this before its first restore.
 
@@ -16,7 +16,6 @@ mod covers;
 mod proc_files;
 mod proc_text;
 mod redirects;
-mod trapped_calls;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,14 +32,16 @@ use sys::process::usage_routine;
 
 pub(crate) use covers::Covers;
 pub(crate) use proc_files::is_available as has_fuse;
-pub(crate) use redirects::{ROUTINE, Redirects};
-pub use trapped_calls::serve;
+pub(crate) use redirects::{CALLS, ROUTINE, Redirects, added_ticks};
+
+/// An address's *region* is its number without these lowest bits.
+pub(crate) const REGION_BITS: u32 = 28;
 
 /// Where a job's programs make the system calls that read their usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfferedCode {
-    /// The [regions](trapped_calls::region) of the address space in which any process has code.
-    regions: BTreeSet<u64>,
+    /// The [regions](REGION_BITS) in which any process has code.
+    pub(crate) regions: BTreeSet<u64>,
     /// The calls in the C libraries, by the address and the inode of their code.
     libraries: BTreeMap<(u64, u64), redirects::CallSites>,
 }
@@ -48,7 +49,7 @@ pub struct OfferedCode {
 impl OfferedCode {
     pub(crate) fn add_process(&mut self, pid: Pid, mappings: &[Mapping]) {
         for mapping @ Mapping { start, end, inode, .. } in mappings.iter().filter(|mapping| mapping.execute) {
-            self.regions.extend(trapped_calls::region(*start)..=trapped_calls::region(end - 1));
+            self.regions.extend(start >> REGION_BITS..=(end - 1) >> REGION_BITS);
             if !self.libraries.contains_key(&(*start, *inode)) {
                 self.libraries.extend(redirects::CallSites::of_library(pid, mapping).map(|it| ((*start, *inode), it)));
             }
@@ -58,7 +59,7 @@ impl OfferedCode {
 
 /// How far a process's result of times(2) is ahead of the job's `CLOCK_MONOTONIC`.
 pub(crate) fn lead_ticks(inside: &SandboxView, pid: Pid) -> i64 {
-    usage_routine::elapsed_ticks() + redirects::added_ticks(pid) - inside.clocks().monotonic_ns / TICK_NS
+    usage_routine::elapsed_ticks() + added_ticks(pid) - inside.clocks().monotonic_ns / TICK_NS
 }
 
 /// The counters in a process's `io` on this node. They are zero if the kernel has no such file.

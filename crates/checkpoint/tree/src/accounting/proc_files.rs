@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use checkpoint_model::image::accounts::ResourceUsage;
 use checkpoint_sandbox::view::ledger::{AccountFile, CoverId, Ledger, Subject};
 use fuser::{
     AccessFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
@@ -131,7 +132,8 @@ impl Server {
             AccountFile::Status => {
                 let map = |name| Proc::own().read_text(reader, name).unwrap_or_default();
                 let maps = (!has_our_users(reader)).then(|| ["uid_map", "gid_map"].map(map));
-                Some(proc_text::status(&real, main_thread, maps.as_ref()))
+                let peak_resident_kb = usage(subject).peak_resident_kb;
+                Some(proc_text::status(&real, ResourceUsage { peak_resident_kb, ..main_thread }, maps.as_ref()))
             }
             AccountFile::Schedstat => proc_text::schedstat(&real, main_thread),
             AccountFile::Io if !may_trace(request, file, pid) => return Err(Errno::EACCES),

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Only one instruction changes, so a thread may be stopped anywhere. The changes migrate like other memory, except in the
-//! vDSO, and a child inherits them but finds no entry of its own. A call that isn't redirected is [trapped](super::trapped_calls).
+//! vDSO, and a child inherits them but finds no entry of its own. A call that isn't redirected is [trapped](crate::trapped).
 
 use std::fs::File;
 use std::io;
@@ -42,7 +42,7 @@ const MAPPING: Range<u64> = 0x6d69_6764_0000..0x6d69_6764_0000 + (8 << 20);
 pub(crate) const ROUTINE: Range<u64> = MAPPING.start..MAPPING.start + TABLE_AT;
 /// The first word of the table.
 const SIGNATURE: u64 = u64::from_ne_bytes(*b"migd cpu");
-pub(super) const CALLS: [i64; 3] = [libc::SYS_clock_gettime, libc::SYS_getrusage, libc::SYS_times];
+pub(crate) const CALLS: [i64; 3] = [libc::SYS_clock_gettime, libc::SYS_getrusage, libc::SYS_times];
 /// The beginnings of the file names of glibc and musl.
 const C_LIBRARIES: [&[u8]; 3] = [b"libc.so", b"libc-2.", b"ld-musl-"];
 
@@ -249,7 +249,7 @@ fn table(number: u32, account: &ProcessAccount, live: &LiveProcess, (serial, add
 }
 
 /// The clock ticks that are added to a process's result of times(2).
-pub(super) fn added_ticks(pid: Pid) -> i64 {
+pub(crate) fn added_ticks(pid: Pid) -> i64 {
     let mut header = [[0; 8]; 3];
     let is_read = seccomp::read_memory(pid.as_raw(), ROUTINE.end, header.as_flattened_mut()).is_ok();
     if is_read && header[0] == SIGNATURE.to_ne_bytes() { i64::from_ne_bytes(header[2]) } else { 0 }

@@ -140,8 +140,8 @@ pub(super) struct Bridge {
     refused_async_io: Option<RefusedAsyncIo>,
     /// Number of landlock_restrict_self(2) calls by the job.
     pub(super) landlock_calls: u64,
-    /// See [`crate::NetConfig::usage_calls`].
-    pub(super) usage_calls: Option<std::sync::mpsc::Sender<sys::process::seccomp::Notification>>,
+    /// See [`crate::NetConfig::added_calls`].
+    pub(super) added_calls: Option<std::sync::mpsc::Sender<sys::process::seccomp::Notification>>,
     /// Number of its madvise(2) calls with `MADV_WIPEONFORK` or `MADV_DONTFORK`.
     pub(super) fork_advice_calls: u64,
     pub(super) lost_options: options::lost_options::LostOptions,
@@ -181,7 +181,7 @@ impl Bridge {
             sent_copies: None,
             refused_async_io: None,
             landlock_calls: 0,
-            usage_calls: None,
+            added_calls: None,
             fork_advice_calls: 0,
             lost_options: options::lost_options::LostOptions::default(),
             hooked: options::hooked_options::HookedOptions::default(),

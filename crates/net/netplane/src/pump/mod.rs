@@ -230,7 +230,7 @@ impl Pump {
             }
         };
         programs_ends.append(&mut kernel_ends);
-        bridge.usage_calls = config.usage_calls;
+        bridge.added_calls = config.added_calls;
         if let (Some(kernel), Some(stack)) = (&mut kernel, bridge.stack.as_here()) {
             stack.set_foreign_tcp();
             kernel.cookies.adopt(stack, clock.now());

@@ -1,4 +1,4 @@
-//! Executes the system calls for the usage that aren't [redirected](super::redirects), such as those of Go programs.
+//! Executes the system calls for the usage that aren't redirected by [`crate::accounting`], such as those of Go programs.
 //!
 //! Linux doesn't let a supervisor change a call's result, so it is put together from `/proc`. The division into user and
 //! system time is then exact only to a clock tick.
@@ -6,101 +6,56 @@
 //! A trapped call can fail with EINTR, so the filter selects only the regions of the address space in which the job had
 //! code on the source. A program that starts later is nearly always elsewhere.
 
-use std::io;
-use std::os::fd::OwnedFd;
-use std::sync::Arc;
-use std::sync::mpsc::{self, Sender};
-
 use checkpoint_model::image::accounts::ResourceUsage;
 use checkpoint_model::job::REGION_AT;
-use checkpoint_sandbox::sandbox::Sandbox;
-use checkpoint_sandbox::view::ledger::{Ledger, Subject};
-use sys::proc::{Proc, Task};
-use sys::process::seccomp::{self, ARCH_X86_64, Action, Assembler, Listener, Notification, Program};
-use sys::process::{PidNamespace, usage_routine};
+use checkpoint_sandbox::view::ledger::Subject;
+use sys::proc::Task;
+use sys::process::seccomp::{Action, Assembler, Notification};
+use sys::process::usage_routine;
 use sys::{Pid, libc};
 
-use super::OfferedCode;
-use super::redirects::{self, CALLS, ROUTINE};
+use super::Job;
+use crate::accounting::{self, CALLS, OfferedCode, REGION_BITS, ROUTINE};
 
-const REGION_BITS: u32 = 28;
 /// With more regions than this, the filter selects all addresses.
 const REGIONS_MAX: usize = 256;
 /// The clocks that don't measure CPU time.
 const OTHER_CLOCKS: [i32; 9] = [0, 1, 4, 5, 6, 7, 8, 9, 11];
 
-/// The number of the region with this address.
-pub(super) fn region(address: u64) -> u64 {
-    address >> REGION_BITS
-}
-
-impl OfferedCode {
-    /// Extends the seccomp filter of the job's sandbox by the calls for [`serve`].
-    pub fn extend_filter(&self, filter: &Program) -> Program {
-        // The kernel's vDSO follows the injection region if the job uses a proxy.
-        let regions = self.regions.iter().copied().chain([ROUTINE.start, REGION_AT].map(region));
-        let notify = |program: &mut Assembler| program.finish(Action::Notify);
-        let mut program = Assembler::new();
-        program.if_arch(ARCH_X86_64, |program| {
-            program.if_number(&CALLS, |program| {
-                program.if_argument(5, u32::MAX, &[usage_routine::MARK], |program| program.finish(Action::Allow));
-                program.if_number(&[libc::SYS_clock_gettime], |program| {
-                    program.if_argument(0, u32::MAX, &OTHER_CLOCKS, |program| program.finish(Action::Allow));
-                });
-                if self.regions.len() > REGIONS_MAX {
-                    return notify(program);
-                }
-                regions.for_each(|region| program.if_address(region << REGION_BITS, REGION_BITS, notify));
-            });
+/// Adds the rules for these calls to a filter.
+pub(super) fn trap(program: &mut Assembler, code: &OfferedCode) {
+    let notify = |program: &mut Assembler| program.finish(Action::Notify);
+    program.if_number(&CALLS, |program| {
+        program.if_argument(5, u32::MAX, &[usage_routine::MARK], |program| program.finish(Action::Allow));
+        program.if_number(&[libc::SYS_clock_gettime], |program| {
+            program.if_argument(0, u32::MAX, &OTHER_CLOCKS, |program| program.finish(Action::Allow));
         });
-        program.before(filter)
-    }
-}
-
-/// Starts a thread that responds to these calls of a sandbox, until the returned sender is dropped.
-///
-/// # Errors
-/// If the thread can't be created.
-pub fn serve(sandbox: &Sandbox, listener: OwnedFd) -> io::Result<Sender<Notification>> {
-    let (inside, listener, (sender, calls)) = (sandbox.inside(), Listener::from(listener), mpsc::channel());
-    let job = Job { proc: Arc::clone(&inside.proc), pids: Arc::clone(&inside.pids), ledger: inside.ledger.clone() };
-    let respond = move |call: Notification| {
-        let Some(Response { value, address, words }) = job.execute(&call) else { return listener.proceed(call.id) };
-        let bytes = Vec::from_iter(words.into_iter().flat_map(u64::to_ne_bytes));
-        if !listener.is_valid(call.id) {
-            return Ok(());
+        if code.regions.len() > REGIONS_MAX {
+            return notify(program);
         }
-        let is_written = bytes.is_empty() || seccomp::write_memory(call.thread, address, &bytes).is_ok();
-        listener.respond(call.id, if is_written { Ok(value) } else { Err(libc::EFAULT) })
-    };
-    // A response fails if a signal has cancelled its call.
-    std::thread::Builder::new().name("usage".into()).spawn(move || calls.into_iter().map(respond).for_each(drop))?;
-    Ok(sender)
-}
-
-struct Job {
-    proc: Arc<Proc>,
-    pids: Arc<PidNamespace>,
-    ledger: Ledger,
+        // The kernel's vDSO follows the injection region if the job uses a proxy.
+        let addresses = code.regions.iter().map(|region| region << REGION_BITS).chain([ROUTINE.start, REGION_AT]);
+        addresses.for_each(|address| program.if_address(address, REGION_BITS, notify));
+    });
 }
 
 /// The result of a call, and the words that it writes to an address.
-struct Response {
-    value: i64,
-    address: u64,
-    words: Vec<u64>,
+pub(super) struct Response {
+    pub value: i64,
+    pub address: u64,
+    pub words: Vec<u64>,
 }
 
 impl Job {
     /// `None` if the kernel's own result is right.
-    fn execute(&self, call: &Notification) -> Option<Response> {
+    pub(super) fn read_usage(&self, call: &Notification) -> Option<Response> {
         let (caller, [first, second, ..]) = (Pid::from_raw(call.thread), call.args);
         let thread = self.pids.inside(caller).ok()?;
         let process = self.proc.status(Task::Process(thread)).ok()?.process;
         // The kernel reads an `int`.
         let selector = (first as u32).cast_signed();
         if call.number == libc::SYS_times {
-            let value = usage_routine::elapsed_ticks() + redirects::added_ticks(caller);
+            let value = usage_routine::elapsed_ticks() + accounting::added_ticks(caller);
             let stat = self.proc.stat(Task::Process(process)).ok()?;
             let ticks = |(subject, here): (Subject, sys::proc::Counters)| {
                 let total = self.ledger.total(subject, stat.start_time, here.into());
@@ -121,10 +76,7 @@ impl Job {
             let words = self.total(process, subject, true)?.rusage().into();
             return Some(Response { value: 0, address: second, words });
         }
-        let named = |own: u32| match (!selector >> 3).cast_unsigned() {
-            0 => Some(own),
-            number => self.pids.inside(PidNamespace::of(caller).ok()?.outside(number).ok()?).ok(),
-        };
+        let named = |own| self.named(caller, (!selector >> 3).cast_unsigned(), own);
         // See clock_getcpuclockid(3), and `MAKE_THREAD_CPUCLOCK` in the kernel.
         let subject = match (selector, selector & 7) {
             (libc::CLOCK_PROCESS_CPUTIME_ID, _) => Subject::Process(process),
