@@ -20,7 +20,7 @@ pub fn on_own_node(run: impl FnOnce() -> Outcome + Send) -> Outcome {
         shell(
             "for place in /run /srv /var/tmp; do mount -t tmpfs -o mode=755 node $place; done; chmod 1777 /var/tmp
              mkdir /srv/.dev /srv/.upper /srv/.work; mount -t tmpfs -o mode=755 node /srv/.dev; cd /srv/.dev
-             cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/ptmx .; mkdir shm pts
+             cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/ptmx /dev/fuse .; mkdir shm pts
              ln -s /proc/self/fd fd; cd /; mount --move /srv/.dev /dev
              mount -t overlay -o lowerdir=/etc,upperdir=/srv/.upper,workdir=/srv/.work etc /etc",
         )?;
