@@ -9,6 +9,7 @@ import struct
 import subprocess
 import threading
 import time
+import zlib
 
 from files import write
 from frame import Waits, attempt, c, call, fork, libc, pause_for_ever, sleeps, stat, state, until
@@ -267,3 +268,82 @@ def sleep_by_other_clocks():
     waits = [sleep(clock) for clock in (time.CLOCK_REALTIME, time.CLOCK_BOOTTIME, time.CLOCK_TAI, time.CLOCK_PROCESS_CPUTIME_ID)]
     yield
     print([one.end(0.05) for one in waits])
+
+
+def drained(read, waits):
+    """Reads a pipe until a blocked write has returned. Returns its result and the checksum of the data."""
+    data = b""
+    while waits.is_alive() or select.select([read], [], [], 0)[0]:
+        if select.select([read], [], [], 0.01)[0]:
+            data += os.read(read, 1 << 16)
+    return waits.end(), zlib.crc32(data)
+
+
+@state
+def partial_write_of_many_buffers():
+    buffers = [bytes([index % 251]) * 1000 for index in range(1024)]
+    pipes = [os.pipe(), os.pipe()]
+    waits = [Waits(os.writev, pipes[0][1], buffers), Waits(os.pwritev, pipes[1][1], buffers, -1, os.RWF_DSYNC)]
+    yield
+    print([drained(read, own) for (read, _), own in zip(pipes, waits)])
+
+
+@state
+def partial_write_without_writable_code():
+    PR_SET_MDWE = 65
+    print(c(libc.prctl, PR_SET_MDWE, 1, 0, 0, 0))
+    read, into = os.pipe()
+    waits = Waits(os.write, into, bytes(range(250)) * 4000)
+    yield
+    print(drained(read, waits))
+
+
+@state
+def partial_receive_of_a_descriptor():
+    one, other = socket.socketpair()
+    one.send(b"first ")
+    waits = Waits(other.recvmsg, 12, 100, socket.MSG_WAITALL)
+    yield
+    socket.send_fds(one, [b"second"], [0])
+    data, control, flags, _ = waits.end()
+    print(data, [(level, kind, len(content)) for level, kind, content in control], flags)
+
+
+@state
+def partial_receive_with_credentials():
+    one, other = socket.socketpair()
+    other.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+    one.send(b"first ")
+    waits = Waits(other.recvmsg, 12, 100, socket.MSG_WAITALL)
+    yield
+    one.send(b"second")
+    data, control, flags, _ = waits.end()
+    print(data, [struct.unpack("3i", content) == (os.getpid(), 0, 0) for _, _, content in control], flags)
+
+
+@state
+def socket_timeouts():
+    one, other = socket.socketpair()
+    one.setblocking(False)
+    while attempt(one.send, bytes(1 << 16)) != "EAGAIN":
+        pass
+    one.setblocking(True)
+    for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+        one.setsockopt(socket.SOL_SOCKET, option, struct.pack("qq", 4, 0))
+    begin = time.monotonic()
+    waits = [Waits(one.recv, 1), Waits(one.send, b"x")]
+    yield
+    print([lasts(own, begin, 4) for own in waits])
+    other.close()
+
+
+@state
+def sleep_under_a_filter_that_forbids_its_restart():
+    RESTART_SYSCALL, KILL, ALLOW = 219, 0x80000000, 0x7FFF0000
+    code = [(0x20, 0, 0, 0), (0x15, 0, 1, RESTART_SYSCALL), (6, 0, 0, KILL), (6, 0, 0, ALLOW)]
+    words = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *one) for one in code))
+    print(call(317, 1, 0, struct.pack("HP", len(code), ctypes.addressof(words))))
+    begin = time.monotonic()
+    waits = Waits(call, 35, struct.pack("qq", 4, 0), 0)
+    yield
+    print(lasts(waits, begin, 4))

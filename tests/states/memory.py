@@ -1,12 +1,15 @@
 """Mappings and other state of an address space."""
 
+import bisect
 import ctypes
 import hashlib
 import mmap
 import os
+import re
 import resource
 import signal
 import sys
+import threading
 
 from files import write
 from frame import attempt, c, call, fork, libc, pause_for_ever, sleeps, state, status, until
@@ -479,3 +482,99 @@ def shared_huge_pages_of_a_memfd():
 @state
 def shared_huge_pages_of_a_segment():
     yield from shared_with_a_child(libc.shmat(libc.shmget(0, 2 * HUGE_PAGE, SHM_HUGETLB | 0o600), None, 0))
+
+
+@state
+def shared_huge_pages_of_a_segment_with_an_odd_size():
+    IPC_STAT, SIZE_AT = 2, 48
+    segment, description = libc.shmget(0, HUGE_PAGE + 100, SHM_HUGETLB | 0o600), ctypes.create_string_buffer(112)
+    steps = shared_with_a_child(libc.shmat(segment, None, 0))
+    yield next(steps)
+    next(steps, None)
+    print(libc.shmctl(segment, IPC_STAT, description), ctypes.c_size_t.from_buffer(description, SIZE_AT).value)
+
+
+def during_migrations(step, most, seconds):
+    """Calls `step` with a count at this interval while the process's writes are tracked, and once at the end. Without a
+    migration, it makes only that call."""
+    stop, count = threading.Event(), 0
+
+    def is_tracked():
+        with open("/proc/self/smaps", "rb", buffering=0) as file:
+            return b" uw" in file.read(PAGE)
+
+    def work():
+        nonlocal count
+        while not stop.wait(seconds):
+            if count < most - 1 and is_tracked():
+                step(count)
+                count += 1
+    thread = threading.Thread(target=work)
+    thread.start()
+    yield
+    stop.set()
+    thread.join()
+    step(count)
+    return count + 1
+
+
+def all_flags():
+    """Returns a function that looks up the VmFlags and the protection key of an address."""
+    with open("/proc/self/smaps") as file:
+        entries = re.findall(r"(?ms)^([0-9a-f]+)-.*?(?:^ProtectionKey: *(\d+).)?VmFlags:(.*?)$", file.read())
+    starts = [int(start, 16) for start, _, _ in entries]
+
+    def look_up(address):
+        _, key, flags = entries[bisect.bisect(starts, address) - 1]
+        return key, tuple(flag for flag in flags.split() if flag not in ("sd", "uw"))
+    return look_up
+
+
+@state
+def flags_set_during_pre_copy():
+    RANDOM, DONT_DUMP, NO_HUGE_PAGE, PKEY_MPROTECT, PKEY_ALLOC, MSEAL, MOST = 1, 16, 15, 329, 330, 462, 500
+    # So many mappings make smaps slow.
+    for index in range(2100):
+        area(PAGE, index % 2)
+    memory, key = area(2 * MOST * PAGE), call(PKEY_ALLOC, 0, 0)
+
+    def step(count):
+        page = memory + 2 * count * PAGE
+        put(page, b"key")
+        libc.mlock(ctypes.c_void_p(page), PAGE)
+        for advice in (RANDOM, DONT_DUMP, NO_HUGE_PAGE):
+            advise(page, PAGE, advice)
+        call(PKEY_MPROTECT, page, PAGE, READ | WRITE, key if isinstance(key, int) else -1)
+        call(MSEAL, page, PAGE, 0)
+    count = yield from during_migrations(step, MOST, 0.03)
+    print(sorted(set(map(all_flags(), range(memory, memory + 2 * count * PAGE, 2 * PAGE)))))
+
+
+@state
+def mappings_split_during_pre_copy():
+    PARTS, MAY_MOVE, mappings = 80, 1, []
+
+    def step(count):
+        # Each replaces two that the target may have already.
+        start = (1 << 40) + (count << 21)
+        mappings.append(area(PARTS * PAGE, flags=PRIVATE | ANONYMOUS | FIXED, address=start))
+        put(start, b"data")
+        for page in range(0, PARTS, 2):
+            protect(start + page * PAGE, PAGE, READ)
+    for count in range(30):
+        for page in (0, 4):
+            put(area(PAGE, flags=PRIVATE | ANONYMOUS | FIXED, address=(1 << 40) + (count << 21) + page * PAGE), b"old")
+    yield from during_migrations(step, 30, 0.2)
+    for start in mappings:
+        protect(start, PARTS * PAGE, READ | WRITE)
+    print({isinstance(call(25, start, PARTS * PAGE, 2 * PARTS * PAGE, MAY_MOVE), int) for start in mappings})
+
+
+@state
+def numa_policy_of_a_part_of_a_mapping():
+    MBIND, BIND = 237, 2
+    memory = area(4 * PAGE)
+    print(call(MBIND, memory + PAGE, PAGE, BIND, ctypes.byref(ctypes.c_ulong(1)), 2, 0))
+    put(memory + PAGE, b"near")
+    yield
+    print(get(memory + PAGE), flags_of(memory + PAGE))

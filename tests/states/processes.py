@@ -4,12 +4,13 @@ import ctypes
 import os
 import resource
 import signal
+import struct
 import subprocess
 import sys
 import threading
 import time
 
-from frame import attempt, c, call, fork, libc, pause_for_ever, sleeps, stat, state, status, until
+from frame import Waits, attempt, c, call, fork, libc, pause_for_ever, sleeps, stat, state, status, until
 
 PIDFD_OPEN, PIDFD_SEND, PIDFD_GETFD, WAITID, CLONE3 = 434, 424, 438, 247, 435
 P_PIDFD = 3
@@ -651,3 +652,87 @@ def non_utf8_name():
     libc.prctl(15, b"a) \xff\n(b")
     yield
     print(open("/proc/self/comm", "rb").read())
+
+
+@state
+def continued_child_gets_no_second_signal():
+    read, write = os.pipe()
+
+    def child():
+        signal.signal(signal.SIGCONT, lambda *_: os.write(write, b"c"))
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCONT})
+        threading.Thread(target=pause_for_ever).start()
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCONT})
+        os.write(write, b"r")
+        pause_for_ever()
+    children = [fork(child), fork(pause_for_ever)]
+    os.read(read, 1)
+    for own in children:
+        os.kill(own, signal.SIGSTOP)
+        os.waitpid(own, os.WUNTRACED)
+        os.kill(own, signal.SIGCONT)
+        sleeps(own)
+    os.read(read, 1)
+    os.set_blocking(read, False)
+    os.waitpid(children[1], os.WCONTINUED)
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})
+    yield
+    print([os.waitpid(own, os.WCONTINUED | os.WUNTRACED | os.WNOHANG)[1] for own in children], signal.sigpending())
+    print(sleeps(children[0]), attempt(os.read, read, 10))
+
+
+@state
+def children_of_several_threads():
+    NO_THREAD, go, together = 0x20000000, threading.Event(), threading.Barrier(2)
+    children = [fork(pause_for_ever)]
+
+    def work():
+        children.append(fork(pause_for_ever))
+        go.wait()
+        return own_children(), together.wait()
+
+    def own_children():
+        return [attempt(os.waitpid, child, os.WNOHANG | NO_THREAD) for child in children]
+    threads = [Waits(work), Waits(work), Waits(pause_for_ever)]
+    until(lambda: len(children) == 3)
+    os.setuid(1000)
+    yield
+    print(own_children(), [status("Uid", own.native_id) for own in threads])
+    go.set()
+    print([own.end()[0].count((0, 0)) for own in threads[:2]])
+
+
+@state
+def time_slice():
+    SET, GET = 314, 315
+    attributes = ctypes.create_string_buffer(struct.pack("IIQiI3Q", 48, 0, 0, 0, 0, 7_000_000, 0, 0))
+    print(call(SET, 0, attributes, 0))
+    yield
+    print(call(GET, 0, attributes, 48, 0), struct.unpack_from("Q", attributes, 24))
+
+
+@state
+def numa_policies_of_threads():
+    SET, GET, BIND, INTERLEAVE, go = 238, 239, 2, 3, threading.Event()
+
+    def policy():
+        mode, nodes = ctypes.c_int(), ctypes.create_string_buffer(128)
+        return call(GET, ctypes.byref(mode), nodes, 1024, 0, 0), mode.value, nodes.raw[0]
+
+    def work(mode):
+        return mode and call(SET, mode, struct.pack("Q", 1), 2), go.wait(), policy()
+    # So many threads are dumped before the pause.
+    threads = [Waits(work, mode) for mode in [BIND, 0] * 20]
+    print(call(SET, INTERLEAVE, struct.pack("Q", 1), 2))
+    yield
+    go.set()
+    print(policy(), [own.end() for own in threads])
+
+
+@state
+def dumpable_after_a_change_of_user():
+    # This is the value of fs.suid_dumpable.
+    os.seteuid(1000)
+    os.seteuid(0)
+    yield
+    print(libc.prctl(3, 0, 0, 0, 0))

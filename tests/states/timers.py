@@ -8,7 +8,7 @@ import struct
 import threading
 import time
 
-from frame import attempt, c, call, libc, state, until
+from frame import Waits, attempt, c, call, fork, libc, pause_for_ever, state, until
 
 SIGNAL = signal.SIGRTMIN
 MONOTONIC, REALTIME, BOOTTIME = 1, 0, 7
@@ -278,3 +278,72 @@ def timerfds_of_other_clocks():
     for timer in timers:
         print([line for line in open(f"/proc/self/fdinfo/{timer}") if line.startswith(("clockid", "ticks", "it_interval"))])
     print([line for line in open(f"/proc/self/fdinfo/{timers[0]}") if "settime" in line])
+
+
+THREAD_ID = 4
+
+
+def create_for_thread(clock):
+    """Creates a timer that signals the calling thread."""
+    event = struct.pack("qiii", 0, SIGNAL, THREAD_ID, threading.get_native_id()).ljust(64, b"\0")
+    timer = ctypes.c_int()
+    return call(222, clock, event, ctypes.byref(timer)) or timer.value
+
+
+@state
+def timers_of_an_exited_thread():
+    signal.pthread_sigmask(signal.SIG_BLOCK, {SIGNAL})
+    timers = []
+
+    def work():
+        own = time.pthread_getcpuclockid(threading.get_ident())
+        timers.extend([create_for_thread(MONOTONIC), create_for_thread(own), create(own)])
+    thread = threading.Thread(target=work)
+    thread.start()
+    until(lambda: len(timers) == 3 and len(os.listdir("/proc/self/task")) == 1)
+    yield
+    print(arm(timers[0], 0.01, 0), signal.sigtimedwait({SIGNAL}, 0.1), [call(226, timer) for timer in timers])
+
+
+@state
+def timer_of_an_exited_process():
+    child = fork(pause_for_ever)
+    timer = create(~child << 3 | 2)
+    os.kill(child, signal.SIGKILL)
+    os.wait()
+    yield
+    print(timer, call(226, timer))
+
+
+@state
+def timer_of_a_threads_cpu_time():
+    signal.pthread_sigmask(signal.SIG_BLOCK, {SIGNAL})
+    go = threading.Event()
+
+    def work():
+        timer = create_for_thread(~0 << 3 | 6)
+        go.wait()
+        arm(timer, 0.2, 0)
+        end = time.thread_time() + 0.3
+        while time.thread_time() < end:
+            pass
+        return SIGNAL in signal.sigpending()
+    waits = Waits(work)
+    yield
+    go.set()
+    print(waits.end(20))
+
+
+@state
+def deadlines_despite_a_slow_dump():
+    # The threads are dumped after the timers.
+    for _ in range(400):
+        threading.Thread(target=pause_for_ever, daemon=True).start()
+    timer, value = create(notify=1), ctypes.create_string_buffer(32)
+    _, started = timed(lambda: (signal.setitimer(signal.ITIMER_REAL, 500), arm(timer, 500, 0)))
+    yield
+    ((left, _), _), looked = timed(lambda: (signal.getitimer(signal.ITIMER_REAL), call(224, timer, value)))
+    _, _, seconds, nanoseconds = struct.unpack("4q", value)
+    least, most = looked[0] - started[1], looked[1] - started[0]
+    # Each of two migrations may make an interval timer 5 ms late.
+    print([least - 0.015 <= 500 - own <= most + 0.001 or (500 - own, least, most) for own in (left, seconds + nanoseconds / 1e9)])

@@ -65,7 +65,7 @@ fn semaphore_operations_are_undone_at_an_exit_after_a_migration(fixture: &Fixtur
     assert_eq!(job.run("os.kill(child, 9); os.wait(); values()"), "[1, 30000, 5, 2]");
 }
 
-/// Has too many mappings for its smaps to be read in every pause, and keeps marking pages with `MADV_WIPEONFORK`.
+/// Has many mappings, and keeps marking pages with `MADV_WIPEONFORK`.
 const WIPED_PAGES: &str = "
 import mmap, threading, time
 others = [mmap.mmap(-1, 4096, mmap.MAP_PRIVATE, index % 2) for index in range(2100)]
@@ -90,7 +90,7 @@ fn pages_that_are_marked_during_a_migration_are_wiped_at_a_fork(fixture: &Fixtur
     assert_eq!(job.run("stop.set(); marker.join(); wrong_in_child()"), "0");
 }
 
-/// Has too many mappings for its smaps to be read in the pause, and keeps locking pages once its writes are tracked.
+/// Has many mappings, and keeps locking pages once its writes are tracked.
 const LOCKED_PAGES: &str = "
 import mmap, threading
 others = [mmap.mmap(-1, 4096, mmap.MAP_PRIVATE, index % 2) for index in range(2100)]
@@ -106,39 +106,33 @@ locker = threading.Thread(target=lock)
 locker.start()
 def has_all_locks(): return int(open('/proc/self/status').read().split('VmLck:')[1].split()[0]) == locked * 4";
 
-fn a_first_mlock_during_a_migration_is_kept_or_reported(fixture: &Fixture) {
+fn an_mlock_during_a_migration_is_kept(fixture: &Fixture) {
     let mut job = Python::start(fixture, "A", "job", &[]);
     job.run(LOCKED_PAGES);
-    let said = ["B", "A"].map(|target| expect(fixture, "A", &["move", "job", target], 0)).concat();
-    let is_kept = job.run("stop.set(); locker.join(); has_all_locks()") == "True";
-    assert!(is_kept || said.contains("during pre-copy was lost"), "{said}");
+    fixture.back_and_forth("job", 1, |_| ());
+    assert_eq!(job.run("stop.set(); locker.join(); has_all_locks()"), "True");
 }
 
 const LOST_STATE: &str = "
 libc, long = ctypes.CDLL(None), ctypes.c_long
 assert os.system('/usr/sbin/tc qdisc add dev lo root pfifo') == 0
-assert libc.syscall(238, 3, ctypes.byref(long(1)), long(2)) == 0  # set_mempolicy(MPOL_INTERLEAVE)
 fcntl.fcntl(os.open('/usr', os.O_RDONLY), fcntl.F_NOTIFY, fcntl.DN_RENAME)
 sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(2)]
 for one in sockets: one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1), one.bind(('', 4433))
 udp6, unix = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM), socket.socketpair()
 udp6.setsockopt(socket.IPPROTO_IPV6, 24, 1280), udp6.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, bytes(20))
 for pause_s in 0, 2: libc.sleep(pause_s), unix[0].getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-raw = socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_ICMP)
-large = b'x' * (130 << 20)
-assert libc.mlock(large, 1) == 0";
+raw = socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_ICMP)";
 
 fn state_that_is_lost_causes_a_warning(fixture: &Fixture) {
     let mut job = Python::start(fixture, "A", "job", &[]);
     let warnings = [
         "qdisc ",
-        "NUMA policy",
         "/usr (F_NOTIFY)",
         "UDP port 4433",
         "IPV6_MTU",
         "IPV6_PKTINFO",
         "SO_PEERCRED",
-        "mlock",
         "raw, packet or ping",
     ];
     let plain = expect(fixture, "A", &["move", "job", "B"], 0);
@@ -194,10 +188,28 @@ fn state_is_kept_refused_or_reported() {
         a_directory_that_was_read_to_its_end_can_be_rewound,
         semaphore_operations_are_undone_at_an_exit_after_a_migration,
         pages_that_are_marked_during_a_migration_are_wiped_at_a_fork,
-        a_first_mlock_during_a_migration_is_kept_or_reported,
+        an_mlock_during_a_migration_is_kept,
         state_that_is_lost_causes_a_warning,
         private_keys_prevent_a_migration_and_others_cause_a_warning,
         legacy_firewall_rules_prevent_a_migration_until_the_remedy_is_applied,
         ipsec_policies_prevent_a_migration,
     );
+}
+
+#[test]
+fn a_soft_limit_is_kept_or_prevents_the_migration() {
+    const CAP_SYS_RESOURCE: u32 = 24;
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &[]);
+    fixture.sh("B", &format!("prlimit --msgqueue=5000 --pid {}", fixture.daemon("B")));
+    let set = |soft| format!("import resource; resource.setrlimit(resource.RLIMIT_MSGQUEUE, ({soft}, 9000))");
+    job.run(&set(6000));
+    let own = sys::proc::Proc::own().status(sys::proc::Task::Process(std::process::id())).expect("its status");
+    let mut expected = "(6000, 9000)";
+    if own.effective >> CAP_SYS_RESOURCE & 1 == 0 {
+        assert_says(&expect(&fixture, "A", &["move", "job", "B"], 3), &["RLIMIT_MSGQUEUE is 6000", "LimitMSGQUEUE="]);
+        job.run(&set(4000));
+        expected = "(4000, 5000)";
+    }
+    fixture.back_and_forth("job", 1, |_| assert_eq!(job.run("resource.getrlimit(resource.RLIMIT_MSGQUEUE)"), expected));
 }

@@ -51,11 +51,6 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("native.strict_seccomp", "the kernel has no strict mode for a process with a filter"),
     ("network.closed_port", "a pending socket error is not restored"),
     ("network.queued_netlink_response", "only the kernel can queue a netlink response"),
-    (
-        "processes.child_that_ends_with_the_thread_that_made_it",
-        "the main thread recreates all children, before other threads exist",
-    ),
-    ("processes.child_that_was_continued", "the WCONTINUED notification is not repeated"),
     ("processes.debugger", "a traced process can't be moved"),
     ("processes.keyring", "keys are not copied"),
     ("processes.traced_child", "a traced process can't be moved"),

@@ -165,8 +165,6 @@ pub(crate) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
             FileState::Deleted | FileState::Unreachable => deleted(),
             state @ (FileState::Present | FileState::Linked(_)) => {
                 let path = if let FileState::Linked(path) = state { path } else { name.to_vec() };
-                // VmFlags without "mr" were guessed, not read from smaps, so they don't say whether it may be written.
-                let writable = writable || !detailed.has(b"mr") && files.may_write(mapping);
                 if writable || !files.is_copied(&path) {
                     let Mapping { offset, device, inode, .. } = *mapping;
                     area.backing = Backing::File { path, offset, device, inode, writable };

@@ -165,7 +165,7 @@ impl Files {
 
     /// Whether a mapping can write to its file, now or after mprotect(2). The mode of its map_files link shows how the
     /// file was opened, and is much faster to read than smaps.
-    pub fn may_write(&self, mapping: &Mapping) -> bool {
+    fn may_write(&self, mapping: &Mapping) -> bool {
         let is_open_for_writing =
             || fs::symlink_metadata(self.opener(mapping)).is_ok_and(|link| link.mode() & libc::S_IWUSR != 0);
         mapping.shared && (mapping.write || is_open_for_writing())

@@ -347,7 +347,8 @@ impl Filler {
         };
         let file = match &description.kind {
             ObjectKind::SystemV { id, key } => {
-                sysv::make_segment(self.init()?, *id, *key, description.size, Some(page_size))?
+                let bytes = description.segment_bytes.unwrap_or(description.size);
+                sysv::make_segment(self.init()?, *id, *key, bytes, Some(page_size))?
             }
             ObjectKind::Memfd(name) => create(name)?,
             ObjectKind::Anonymous => create(b"shared")?,
@@ -562,6 +563,7 @@ mod tests {
             discards: SpanSet::new(),
             huge_page_size: Some(2 << 20),
             was_unmapped: false,
+            segment_bytes: None,
         };
         let mut filler = Filler::default();
         filler.take_objects(&Layout { objects: vec![object], ..Layout::default() }).unwrap();

@@ -9,7 +9,7 @@
 //! | `tracker`, `policy`, `stop` | pre-copy rounds, and the decision to freeze |
 //! | `address_space`, `clean_ranges`, `pte_markers`, `direct_io` | finding and reading dirty pages |
 //! | `excerpt` | sampling pages for a prediction |
-//! | `areas`, `flags`, `files` | classifying mappings, their flags and their files |
+//! | `listing`, `areas`, `files` | listing and classifying mappings and their files |
 //! | `shared_objects`, `hugetlb`, `cow` | shared memory, huge pages, and pages shared since a fork |
 //! | `filler`, `placement`, `mapping`, `splits`, `deferred`, `reopened`, `stubs` | creating and filling the mappings on the target |
 //! | [`postcopy`] | pages that the target fetches after the job has resumed |
@@ -27,11 +27,10 @@
 //!
 //! Limits:
 //! - Shared mappings of named files aren't copied. The file must be on the target by the time of the restore.
-//! - NUMA policies aren't preserved, nor is overcommit accounting of mappings that are no longer writable.
+//! - The NUMA policies of mappings aren't preserved, nor is overcommit accounting of those that are no longer writable.
 //! - Shared memory that is small, uses huge pages or is mapped outside the job is read entirely during the pause. So is
 //!   shared memory whose tracking was interrupted after the last round began (`shared_objects::tracking`).
 //! - During tracking, the kernel doesn't merge a new mapping with its neighbors, so mremap(2) of both at once fails.
-//! - Flags set by madvise(2), mlock(2) or mseal(2) during pre-copy can be lost; see `flags`.
 
 mod address_space;
 mod areas;
@@ -42,8 +41,8 @@ mod direct_io;
 mod excerpt;
 mod files;
 mod filler;
-mod flags;
 mod hugetlb;
+mod listing;
 mod mapping;
 mod placement;
 mod policy;
@@ -63,7 +62,6 @@ pub use areas::blockers;
 pub use areas::obstacles;
 pub use files::{FileMapping, file_mappings};
 pub use filler::Filler;
-pub use flags::may_lose_protection;
 pub use mapping::KEYS;
 pub use placement::Placement;
 pub use policy::{Budget, Next, Policy, Reason};

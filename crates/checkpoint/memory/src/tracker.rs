@@ -1,10 +1,10 @@
 //! The source side of the memory transfer: pre-copy rounds while the job runs, and the final pass during the pause.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
@@ -17,13 +17,13 @@ use checkpoint_model::ranges::SpanSet;
 use checkpoint_sandbox::files::hard_links::LinkFinder;
 use checkpoint_sandbox::mounts::tmpfs;
 use sys::Pid;
-use sys::memory::vm::{self, DetailedMapping};
+use sys::memory::vma;
 
 use crate::PAGE;
-use crate::address_space::{AddressSpace, Listing};
+use crate::address_space::AddressSpace;
 use crate::cow::Parent;
 use crate::excerpt::Excerpt;
-use crate::flags::SMAPS_MAX_BYTES;
+use crate::listing::Listing;
 use crate::shared_objects::{Mapper, Objects};
 use crate::sink::reader::Reader;
 use crate::sink::{MemorySink, RoundStats, Sample, Untracked};
@@ -66,8 +66,8 @@ pub struct Tracker {
     postpones: bool,
     /// Whether the job is writing in a burst that may soon end.
     writes: Writes,
-    /// The processes whose flags are known to be current in the pause.
-    current: HashSet<u32>,
+    /// Loaded by the first round, because that takes too long for the pause.
+    structures: OnceCell<Option<vma::Reader>>,
 }
 
 /// What is known about the pattern of the job's writes.
@@ -210,10 +210,14 @@ impl Tracker {
 
     /// Reads the mappings of all running processes.
     fn survey(&mut self) -> io::Result<()> {
+        let log = |error: &io::Error| tracing::info!(%error, "can't read the kernel's mappings; the pause reads smaps");
+        let reader = self.structures.get_or_init(|| vma::Reader::new().inspect_err(log).ok()).as_ref();
         let mut exited = Vec::new();
         for (number, space) in &mut self.spaces {
             let process = space.process();
-            let surveyed = unless_exited(process, "list its mappings", space.survey(&mut self.objects))?;
+            let listing = Listing::read(reader, process.pid);
+            let surveyed = listing.and_then(|listing| space.survey(listing, &mut self.objects, false));
+            let surveyed = unless_exited(process, "list its mappings", surveyed)?;
             // Older kernels report no error for a zombie, only an empty list.
             if surveyed.is_none() || (space.layout().areas.is_empty() && has_exited(process.pid)) {
                 exited.push(*number);
@@ -287,21 +291,6 @@ impl Tracker {
         }
     }
 
-    /// Makes [`finish`](Tracker::finish) read the smaps of every process.
-    pub fn forget_flags(&mut self) {
-        self.spaces.values_mut().for_each(AddressSpace::forget_flags);
-    }
-
-    /// Tells [`finish`](Tracker::finish) that these processes haven't changed a mapping's flags since their first round.
-    pub fn trust_flags(&mut self, processes: impl Iterator<Item = u32>) {
-        self.current.extend(processes);
-    }
-
-    /// Whether a frozen process's smaps differs from the cache.
-    pub fn has_stale_flags(&self, process: u32) -> bool {
-        self.spaces.get(&process).is_some_and(AddressSpace::has_stale_flags)
-    }
-
     /// Makes [`finish`](Tracker::finish) skip the pages of private anonymous memory. The final layout doesn't discard
     /// the target's stale copies of them.
     pub fn postpone(&mut self) {
@@ -329,62 +318,18 @@ impl Tracker {
         sink: &mut dyn MemorySink,
     ) -> io::Result<(Layout, RoundStats)> {
         self.follow(processes, None)?;
-        // The processes whose smaps is always read, and those whose smaps is read if there is time.
-        let (mut required, mut optional) = (Vec::new(), Vec::new());
+        let reader = self.structures.get().and_then(Option::as_ref);
         let pids: Vec<Pid> = self.spaces.values().map(|space| space.process().pid).collect();
-        for ((number, space), listing) in self.spaces.iter_mut().zip(parallel::map(&pids, |pid| Listing::read(*pid))) {
+        for (space, listing) in self.spaces.values_mut().zip(parallel::map(&pids, |pid| Listing::read(reader, *pid))) {
             sink.check_deadline()?;
-            let process = space.process();
-            let surveyed = listing.and_then(|listing| space.survey_frozen(listing, &mut self.objects));
-            match surveyed.map_err(|error| explain(process, "list its mappings", error))? {
-                0 => required.push((*number, process.pid)),
-                _ if self.current.contains(number) => {}
-                1..=SMAPS_MAX_BYTES if required.is_empty() => required.push((*number, process.pid)),
-                1..=SMAPS_MAX_BYTES => optional.push((*number, process.pid)),
-                _ => {}
-            }
+            let surveyed = listing.and_then(|listing| space.survey(listing, &mut self.objects, true));
+            surveyed.map_err(|error| explain(space.process(), "list its mappings", error))?;
         }
         self.objects.confirm(&mappers(&self.spaces));
-        // smaps is slow to read and needed last, so read it in a second thread.
-        let copied = Arc::new(AtomicBool::new(false));
-        let details = (!required.is_empty()).then(|| {
-            let copied = Arc::clone(&copied);
-            thread::spawn(move || {
-                let others = optional.into_iter().take_while(|_| !copied.load(Ordering::Relaxed));
-                read_details(required.into_iter().chain(others))
-            })
-        });
-        let mut bytes = self.copy(processes, sink, true)?;
-        copied.store(true, Ordering::Relaxed);
-        if let Some(details) = details {
-            let details = details.join().map_err(|_| io::Error::other("the thread that reads mappings failed"))??;
-            let mut again = Vec::new();
-            for (number, details) in details {
-                self.current.insert(number);
-                if let Some(space) = self.spaces.get_mut(&number)
-                    && space.correct(details, &mut self.objects)?
-                {
-                    again.push(number);
-                }
-            }
-            if !again.is_empty() {
-                self.send_layout(processes, sink, |_| true, false)?;
-                for number in again {
-                    if let Some(space) = self.spaces.get_mut(&number) {
-                        bytes += copy_rest(space, &mut self.reader, &self.objects, None, sink)?;
-                    }
-                }
-            }
-        }
+        let bytes = self.copy(processes, sink, true)?;
         self.objects.end_tracking();
         let layout = self.send_layout(processes, sink, |_| true, true)?;
         Ok((layout, RoundStats { bytes, pages: bytes / PAGE, dirty_left: 0 }))
-    }
-
-    /// The processes for which [`finish`](Tracker::finish) has used outdated flags: see [`crate::flags`].
-    pub fn with_missed_protection(&self) -> impl Iterator<Item = u32> {
-        let cached = self.spaces.iter().filter(|(number, _)| !self.current.contains(number));
-        cached.filter(|(_, space)| space.has_missed_protection()).map(|(number, _)| *number)
     }
 
     /// Adds and removes entries of `spaces` to match `processes`.
@@ -588,10 +533,6 @@ fn copy_rest(
 
 fn mappers(spaces: &BTreeMap<u32, AddressSpace>) -> Vec<Mapper<'_>> {
     spaces.values().map(AddressSpace::as_mapper).collect()
-}
-
-fn read_details(processes: impl Iterator<Item = (u32, Pid)>) -> io::Result<Vec<(u32, Vec<DetailedMapping>)>> {
-    processes.map(|(number, pid)| Ok((number, vm::detailed_maps(pid)?))).collect()
 }
 
 /// Maps an error to `None` if the process has exited.

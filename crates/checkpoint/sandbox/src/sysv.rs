@@ -27,10 +27,10 @@ fn enter<T>(process: Pid, work: impl FnOnce() -> io::Result<T>) -> io::Result<T>
     visit(process, libc::CLONE_NEWIPC, work)
 }
 
-/// The key that a segment has in the IPC namespace of a process; `None` when there is no such segment.
-pub fn key(process: Pid, id: i32) -> io::Result<Option<i32>> {
+/// The key and the size of a segment in the IPC namespace of a process; `None` when there is no such segment.
+pub fn key_and_size(process: Pid, id: i32) -> io::Result<Option<(i32, u64)>> {
     let segments = enter(process, sysv::segments)?;
-    Ok(segments.iter().find(|segment| segment.id == id).map(|segment| segment.permissions.key))
+    Ok(segments.iter().find(|segment| segment.id == id).map(|segment| (segment.permissions.key, segment.bytes)))
 }
 
 /// Creates an empty segment in the IPC namespace of a process, and opens its memory.
@@ -48,7 +48,7 @@ pub fn make_segment(process: Pid, id: i32, key: i32, bytes: u64, huge_page_size:
             Some(page_size) => sysv::make_huge_segment(id, permissions, bytes, page_size)?,
             None => sysv::make_segment(id, permissions, bytes)?,
         }
-        sysv::open_segment(id, bytes)
+        sysv::open_segment(id, bytes.checked_next_multiple_of(huge_page_size.unwrap_or(1)).unwrap_or(bytes))
     })
     .map_err(explained)
 }

@@ -38,6 +38,8 @@ struct StoredOffer {
     clocks: Clocks,
     #[serde(default)]
     timer_ids: u32,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    limits: Vec<u64>,
     #[serde(default, with = "serde_bytes")]
     vdso_image: Vec<u8>,
     #[serde(default)]
@@ -146,6 +148,7 @@ impl From<StoredOffer> for Offer {
             stopped_ns,
             timer_ids: stored.timer_ids,
             code,
+            limits: stored.limits,
             labels,
             settings,
             files: compared.chain(written).chain(others).collect(),
@@ -175,6 +178,7 @@ impl From<Offer> for StoredOffer {
             stopped_ns,
             timer_ids,
             code,
+            limits,
             labels,
             settings,
             files: offered,
@@ -225,6 +229,7 @@ impl From<Offer> for StoredOffer {
             written,
             clocks,
             timer_ids,
+            limits,
             vdso_image,
             programs,
             xstate_components,

@@ -9,8 +9,6 @@ pub struct Observations {
     pub keys: DescriptorKeys,
     /// The number of landlock_restrict_self(2) calls.
     pub landlock_calls: u64,
-    /// The number of madvise(2) calls with `MADV_WIPEONFORK` or `MADV_DONTFORK`.
-    pub fork_advice_calls: u64,
     /// The options that the job has used on this node, and that a migration can't keep.
     pub lost_options: Vec<crate::LostOption>,
 }

@@ -413,9 +413,9 @@ impl Job {
 
     /// Identifies the job's fds whose other end is in this shim: its sockets and standard streams.
     pub(super) fn externals(&self) -> Externals {
-        let netplane::Observations { keys: sockets, landlock_calls, fork_advice_calls, .. } = self.plane.observations();
+        let netplane::Observations { keys: sockets, landlock_calls, .. } = self.plane.observations();
         let terminals = self.stdio.terminals();
-        Externals { sockets, stdio: Arc::clone(&self.stdio), terminals, landlock_calls, fork_advice_calls }
+        Externals { sockets, stdio: Arc::clone(&self.stdio), terminals, landlock_calls }
     }
 }
 
@@ -426,7 +426,6 @@ pub struct Externals {
     stdio: Arc<Stdio>,
     terminals: Vec<Arc<checkpoint::ExternalTerminal>>,
     landlock_calls: u64,
-    pub(super) fork_advice_calls: u64,
 }
 
 impl Externals {

@@ -126,7 +126,7 @@ impl AddressSpace {
         let mut guards = SpanSet::new();
         let query = Query { all_of: Category::GUARD, ..Query::default() };
         let addresses: SpanSet = others.filter(|_| self.knows_guards).map(Area::span).collect();
-        for &Span { start, end } in addresses.difference(&objects.protected(self.process.pid).without_guards).spans() {
+        for &Span { start, end } in addresses.difference(&objects.without_guards(self.process.pid)).spans() {
             self.pagemap.scan(start, end, &query, |run| guards.push(span_of(run)))?;
         }
         Ok(guards)

@@ -35,7 +35,10 @@
 //! and can't rely on a single mapping. The seam is then removed only if that resends at most [`RESENT_MAX_BYTES`].
 //!
 //! A seam can also lie between the parts of a [split mapping](crate::splits), which the program may join after the
-//! migration. Unrelated neighbors look like such parts too, so the limits for those holes are lower.
+//! migration. It is always removed if the source's parts share an `anon_vma`. Otherwise they may be unrelated neighbors,
+//! so the limits for those holes are lower.
+
+use std::collections::BTreeSet;
 
 use checkpoint_model::image::layout::{Area, AreaFlags, ProcessLayout, Protection};
 use checkpoint_model::ranges::{Span, SpanSet};
@@ -73,11 +76,7 @@ impl AddressSpace {
     pub(super) fn avoid_seams_between_parts(&mut self, kept: &SpanSet) -> SpanSet {
         let is_soft_dirty = self.uses_soft_dirty();
         let mut holes = SpanSet::new();
-        // The kernel has a reason to keep apart two mappings that don't differ.
-        let differ = |one: &Area, other: &Area| {
-            (one.protection, one.flags, &one.name, one.key) != (other.protection, other.flags, &other.name, other.key)
-        };
-        for parts in self.mappings.chunk_by(|lower, upper| are_parts(lower, upper) && differ(lower, upper)) {
+        for parts in self.mappings.chunk_by(may_be_split) {
             let Some(seam) = (1..parts.len()).find(|index| self.seams.contains(&parts[*index].start)) else { continue };
             let parts = &parts[seam..];
             let above = Span { start: parts[0].start, end: parts[parts.len() - 1].end };
@@ -88,6 +87,18 @@ impl AddressSpace {
                 holes.push(above);
             }
         }
+        self.plan_holes(&holes, kept)
+    }
+
+    /// Does the same without limits for the mappings that are known to be split at these addresses.
+    pub(super) fn avoid_seams_at_splits(&mut self, kept: &SpanSet, splits: &BTreeSet<u64>) -> SpanSet {
+        let above_seam = |parts: &[Area]| {
+            let first = parts[1..].iter().find(|part| self.seams.contains(&part.start))?;
+            Some(Span { start: first.start, end: parts.last()?.end })
+        };
+        let mappings =
+            self.mappings.chunk_by(|lower, upper| may_be_split(lower, upper) && splits.contains(&upper.start));
+        let holes = mappings.filter_map(above_seam).collect();
         self.plan_holes(&holes, kept)
     }
 
@@ -140,6 +151,13 @@ impl AddressSpace {
             layout.areas.extend(rest.spans().iter().map(|span| area.part(*span)));
         }
     }
+}
+
+fn may_be_split(lower: &Area, upper: &Area) -> bool {
+    // The kernel has a reason to keep apart two mappings that don't differ.
+    are_parts(lower, upper)
+        && (lower.protection, lower.flags, &lower.name, lower.key)
+            != (upper.protection, upper.flags, &upper.name, upper.key)
 }
 
 /// Whether the target's copy of a page in `span` is still valid.

@@ -75,15 +75,6 @@ pub(crate) struct Mapper<'a> {
     pub bypasses_faults: bool,
 }
 
-/// The addresses of a process that are write-protected to track shared objects.
-#[derive(Debug, Default)]
-pub(crate) struct Protected {
-    /// Their size.
-    pub bytes: u64,
-    /// Those at which the last round found no guard page.
-    pub without_guards: SpanSet,
-}
-
 #[derive(Debug)]
 struct Object {
     description: SharedObject,
@@ -118,12 +109,15 @@ impl Objects {
         if !is_frozen && file.metadata()?.ino() != found.inode {
             return Err(io::ErrorKind::NotFound.into());
         }
-        let mut kind = found.kind.clone();
+        let (mut kind, mut segment_bytes) = (found.kind.clone(), None);
         if let ObjectKind::SystemV { id, key } = &mut kind {
             // The mapping's name has the original key, which may have been reused for another segment.
-            *key = sysv::key(found.pid, *id)?.unwrap_or_default();
+            let (current, bytes) = sysv::key_and_size(found.pid, *id)?.unzip();
+            (*key, segment_bytes) = (current.unwrap_or_default(), bytes);
         }
-        self.add(kind, (found.device, found.inode), file, found.writable).map(|object| object.description.id)
+        let description = &mut self.add(kind, (found.device, found.inode), file, found.writable)?.description;
+        description.segment_bytes = segment_bytes.filter(|bytes| *bytes != description.size);
+        Ok(description.id)
     }
 
     /// Adds a file that is copied although no process maps it.
@@ -166,6 +160,7 @@ impl Objects {
             discards: SpanSet::new(),
             huge_page_size: crate::hugetlb::page_size(&file)?,
             was_unmapped: false,
+            segment_bytes: None,
         };
         self.objects.push(Object {
             description,
@@ -256,17 +251,12 @@ impl Objects {
         }
     }
 
-    /// The addresses of a process that tracking has write-protected.
-    pub fn protected(&self, pid: Pid) -> Protected {
-        let mut all = Protected::default();
-        for (addresses, has_guards) in self.objects.iter().filter_map(|object| object.tracking.as_ref()?.protected(pid))
-        {
-            all.bytes += addresses.length();
-            if !has_guards {
-                all.without_guards = all.without_guards.union(&addresses);
-            }
-        }
-        all
+    /// The addresses of a process that tracking has write-protected, and at which the last round found no guard page.
+    pub fn without_guards(&self, pid: Pid) -> SpanSet {
+        let protected = self.objects.iter().filter_map(|object| object.tracking.as_ref()?.protected(pid));
+        protected
+            .filter(|(_, has_guards)| !has_guards)
+            .fold(SpanSet::new(), |all, (addresses, _)| all.union(&addresses))
     }
 
     /// Marks every tracked page as clean without sending it, so that [`Objects::dirty`] counts from now.

@@ -71,6 +71,9 @@ pub struct ProcessLayout {
     /// The signal that its parent gets when it exits, if that isn't SIGCHLD; 0 means no signal.
     #[serde(skip)]
     pub exit_signal: Option<i32>,
+    /// The thread that forked it, unless that is its parent's main thread: its TIDs from the job's PID namespace inwards.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub parent_thread: Vec<u32>,
 }
 
 /// One mapping.
@@ -236,6 +239,9 @@ pub struct SharedObject {
     /// No process mapped it when the migration began. If it is a deleted file, it is recreated on disk rather than in memory.
     #[serde(skip)]
     pub was_unmapped: bool,
+    /// The size of a System V segment, if `size` is rounded up to huge pages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub segment_bytes: Option<u64>,
 }
 
 /// The first pseudo-PID that denotes a shared object.

@@ -271,12 +271,18 @@ pub struct LiveProcess {
     pub interval_timers: [IntervalTimer; 3],
     /// timer_create(2) timers.
     pub posix_timers: Vec<PosixTimer>,
+    /// The job's CLOCK_MONOTONIC when its timers were read, if it has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timers_read_ns: Option<i64>,
     /// Resource limits by number: (soft, hard).
     pub limits: Vec<(u64, u64)>,
     /// The signal that stopped it, when it is stopped.
     pub stopped_by: Option<i32>,
     /// Its parent has already collected the stop notification (wait(2) with WUNTRACED).
     pub stop_seen: bool,
+    /// Its parent has yet to collect the notification that it was continued (wait(2) with WCONTINUED).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_continued: bool,
     /// PR_SET_DUMPABLE.
     pub dumpable: u32,
     /// PR_SET_CHILD_SUBREAPER.
@@ -334,6 +340,17 @@ pub struct LiveProcess {
     /// The TIDs that [`LiveProcess::threads`] omits, because their [`EarlyThreadImages`] are still valid.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unchanged_threads: Vec<u32>,
+}
+
+impl LiveProcess {
+    /// The job's clocks when its timers were read. `frozen_at` is [`TreeImage::clocks`].
+    pub fn timers_read_at(&self, frozen_at: Clocks) -> Clocks {
+        let earlier_ns = self.timers_read_ns.map_or(0, |read_ns| frozen_at.monotonic_ns.saturating_sub(read_ns));
+        let [monotonic_ns, boottime_ns, realtime_ns] =
+            [frozen_at.monotonic_ns, frozen_at.boottime_ns, frozen_at.realtime_ns]
+                .map(|ns| ns.saturating_sub(earlier_ns));
+        Clocks { monotonic_ns, boottime_ns, realtime_ns }
+    }
 }
 
 /// A working directory whose path isn't UTF-8, or that was removed.
@@ -498,6 +515,17 @@ pub struct ThreadImage {
     /// Its settings, if they differ from its process's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<ThreadSettings>,
+    /// Its NUMA policy, unless that is the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_policy: Option<MemoryPolicy>,
+}
+
+/// The arguments of set_mempolicy(2).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryPolicy {
+    pub mode: u32,
+    /// A bit mask.
+    pub nodes: ByteBuf,
 }
 
 impl ThreadImage {
@@ -584,6 +612,9 @@ pub struct Scheduling {
     pub nice: i32,
     /// Real-time priority.
     pub priority: u32,
+    /// Its time slice, unless that is the kernel's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slice_ns: Option<u64>,
     /// ioprio_get(2).
     pub io_priority: i32,
     /// Its CPU affinity; `None` if it may run on all of the job's CPUs.

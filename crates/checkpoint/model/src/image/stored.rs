@@ -269,6 +269,7 @@ mod tests {
         }
         let process = |process, exit_signal| ProcessLayout { process, exit_signal, ..ProcessLayout::default() };
         let object = |id, huge_page_size, was_unmapped| SharedObject {
+            segment_bytes: None,
             id,
             kind: ObjectKind::Anonymous,
             device: (0, 1),

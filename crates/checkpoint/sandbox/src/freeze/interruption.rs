@@ -46,5 +46,5 @@ fn continue_call(inside: &SandboxView, stopped: &mut Stopped) -> io::Result<()> 
         return Ok(());
     }
     let process = inside.process_of(thread).ok_or(io::ErrorKind::NotFound)?;
-    partial_syscalls::finish_later(inside.pids.outside(process)?, stopped)
+    partial_syscalls::finish_later(inside.pids.outside(process)?, stopped, &inside.control_buffers)
 }

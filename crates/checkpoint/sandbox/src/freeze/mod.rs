@@ -76,7 +76,21 @@ const MANY_THREADS: usize = 32;
 
 /// Stops the process `only`, or all processes of the job.
 pub fn stop(inside: &SandboxView, only: Option<u32>) -> Result<Vec<Frozen>> {
+    note_control_buffers(inside, only)?;
     stop_by(inside, only, &FxHashSet::default(), Deadline::default())
+}
+
+/// Prepares a [`stop_by`] for partial recvmsg(2) calls. To save time, it looks only at the processes that an earlier
+/// [`stop`] has found in such a call.
+pub fn note_known_control_buffers(inside: &SandboxView) -> Result<()> {
+    inside.control_buffers.users().into_iter().try_for_each(|process| note_control_buffers(inside, Some(process)))
+}
+
+fn note_control_buffers(inside: &SandboxView, only: Option<u32>) -> Result<()> {
+    for (process, threads) in list(inside, only)? {
+        inside.control_buffers.note(&inside.proc, process, &threads);
+    }
+    Ok(())
 }
 
 /// Like [`stop`], but resumes the threads and fails if some are still running at the deadline. The threads with
@@ -330,7 +344,7 @@ fn collect(inside: &SandboxView, listed: &[Listed], stopped: Vec<Stopped>) -> Re
         let pid =
             inside.pids.outside(process).map_err(|error| Error::process(process, "translating its PID", error))?;
         for (number, thread) in &mut threads {
-            if let Err(error) = partial_syscalls::finish_later(pid, thread) {
+            if let Err(error) = partial_syscalls::finish_later(pid, thread, &inside.control_buffers) {
                 // The call then returns a short count, as if a signal had interrupted it.
                 tracing::debug!(process, thread = number, %error, "failed to arrange the completion of a partial system call");
             }

@@ -41,6 +41,7 @@ use crate::mounts::Mount;
 use crate::name_server::NameServer;
 use crate::sandbox::auxiliary::Auxiliary;
 use crate::terminals;
+use crate::threads::control_buffers::ControlBuffers;
 use crate::threads::restarted_timeouts::RestartedTimeouts;
 use crate::threads::timed_syscalls::InterruptedCalls;
 use crate::threads::tracers::Tracers;
@@ -203,6 +204,7 @@ impl Sandbox {
                     inbox: Inbox::new(ends, inbox),
                     calls: InterruptedCalls::default(),
                     timeouts: RestartedTimeouts::default(),
+                    control_buffers: ControlBuffers::default(),
                     libraries: libraries::Inherited::default(),
                     tracers: Tracers::default(),
                     watched: Watched::default(),

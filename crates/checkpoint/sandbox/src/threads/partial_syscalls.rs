@@ -11,7 +11,7 @@
 //!
 //! The trampoline pages become part of the process and migrate with it. A thread that is stopped again inside a slot
 //! continues in another slot. A slot is free once its thread has left it. The pages are never unmapped, and are
-//! recognized by their code.
+//! recognized by their code. A remainder with many iovecs gets a trampoline with larger slots.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,32 +19,77 @@ use std::os::fd::AsFd;
 
 use checkpoint_model::job::REGION_AT;
 use sys::inject::{Region, SyscallBatch};
-use sys::memory::vm::{self, Remote};
+use sys::memory::vm::{self, Memory, Remote};
 use sys::ptrace::{Register, Registers, Stopped};
 use sys::{Pid, fd, libc, process, socket};
 
+use super::control_buffers::ControlBuffers;
 use super::timed_syscalls::CALL_BYTES;
 use crate::terminals;
 
 const PAGE: u64 = 4096;
 const SLOTS: u64 = 16;
-/// Bytes of a slot's code and of its data.
-const CODE_BYTES: u64 = 64;
-const DATA_BYTES: u64 = 512;
-const DATA_PAGES: u64 = SLOTS * DATA_BYTES / PAGE;
+const CODE_BYTES: u64 = 128;
+/// The two sizes of a slot's data. The larger one has room for `UIO_MAXIOV` iovecs.
+const DATA_BYTES: [u64; 2] = [512, 16_640];
 /// Offsets within a slot's data.
 const DONE: u64 = 0;
 const SECOND: u64 = 8;
 const THIRD: u64 = 16;
 const RETURN_ADDRESS: u64 = 24;
 const BUSY: u64 = 32;
+/// The `msg_controllen` with which the slot's call begins.
+const CAPACITY: u64 = 40;
 const MESSAGE: u64 = 48;
+/// The address to which the slot copies `msg_controllen` and `msg_flags` of its message.
+const RESULTS_ADDRESS: u64 = 104;
 const IOVECS: u64 = 112;
-/// The number of iovecs that fit into a slot.
-const IOVECS_MAX: usize = ((DATA_BYTES - IOVECS) / IOVEC_BYTES) as usize;
-/// struct iovec, struct msghdr.
+/// The size of `struct iovec`, and offsets in `struct msghdr`.
 const IOVEC_BYTES: u64 = 16;
-const MESSAGE_BYTES: usize = 56;
+const MSG_IOV: u64 = 16;
+const MSG_IOVLEN: u64 = 24;
+const MSG_CONTROL: u64 = 32;
+const MSG_CONTROLLEN: u64 = 40;
+const MSG_FLAGS: u64 = 48;
+
+/// A `struct msghdr` in a process.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Header {
+    address: u64,
+    iovecs: (u64, u64),
+    pub control: u64,
+    control_bytes: u64,
+    flags: u64,
+}
+
+impl Header {
+    pub fn read(pid: Pid, address: u64) -> io::Result<Header> {
+        let mut bytes = [0; size_of::<libc::msghdr>()];
+        read(pid, address, &mut bytes)?;
+        let [list, count, control, control_bytes, flags] =
+            [MSG_IOV, MSG_IOVLEN, MSG_CONTROL, MSG_CONTROLLEN, MSG_FLAGS]
+                .map(|at| u64::from_ne_bytes(bytes.as_chunks().0[at as usize / 8]));
+        Ok(Header { address, iovecs: (list, count), control, control_bytes, flags })
+    }
+
+    /// Whether the call has received descriptors, or has had no room for them. Linux ends it then, even with
+    /// `MSG_WAITALL`.
+    fn has_descriptors(&self, pid: Pid) -> io::Result<bool> {
+        const SCM_PIDFD: i32 = 4;
+        let mut control = vec![0; self.control_bytes.min(PAGE) as usize];
+        read(pid, self.control, &mut control)?;
+        let kinds = [libc::SCM_RIGHTS, SCM_PIDFD].map(|kind| [libc::SOL_SOCKET, kind].map(i32::to_ne_bytes));
+        let mut rest = control.as_chunks::<8>().0;
+        // `struct cmsghdr` has the message's length, and then its level and type.
+        while let [length, kind, ..] = rest {
+            if kinds.iter().any(|wanted| wanted.as_flattened() == kind) {
+                return Ok(true);
+            }
+            rest = rest.get(usize::from_ne_bytes(*length).div_ceil(8).max(2)..).unwrap_or_default();
+        }
+        Ok(self.flags & libc::MSG_CTRUNC as u64 != 0)
+    }
+}
 
 /// The remainder of a partial call.
 #[derive(Debug)]
@@ -54,22 +99,36 @@ struct Remainder {
     arguments: [u64; 2],
     /// The remaining iovecs, as (address, length).
     iovecs: Option<Vec<(u64, u64)>>,
+    /// The header of a recvmsg(2).
+    received: Option<Header>,
 }
 
 /// If a thread was stopped after a partial transfer, arranges for it to finish the call when it resumes. `pid` is its
 /// process.
-pub(crate) fn finish_later(pid: Pid, stopped: &mut Stopped) -> io::Result<()> {
-    let mut registers = stopped.registers()?;
+pub(crate) fn finish_later(pid: Pid, stopped: &mut Stopped, buffers: &ControlBuffers) -> io::Result<()> {
+    let (mut registers, before) = (stopped.registers()?, buffers.take(stopped.thread()));
     let Some(rest) = remainder_of(pid, &registers)? else { return Ok(()) };
-    let mask = stopped.signal_mask()?;
-    let Some(slot) = free_slot(pid, stopped)? else { return Ok(()) };
-    let mut data = vec![0; DATA_BYTES as usize];
+    let (mask, slots) = (stopped.signal_mask()?, find_slots(pid)?);
+    let capacity = match rest.received.filter(|header| header.control != 0) {
+        Some(header) if header.has_descriptors(pid)? => return Ok(()),
+        Some(header) => control_capacity(pid, header, before, &slots)?,
+        None => 0,
+    };
+    let bytes = IOVECS + rest.iovecs.as_ref().map_or(0, Vec::len) as u64 * IOVEC_BYTES;
+    let slot = free_slot(pid, stopped, slots, bytes)?;
+    let mut data = vec![0; bytes as usize];
     let mut put = |at: u64, word: u64| data[at as usize..][..8].copy_from_slice(&word.to_ne_bytes());
     put(DONE, registers.result().cast_unsigned());
     put(SECOND, registers.get(Register::Rsi));
     put(THIRD, registers.get(Register::Rdx));
     put(RETURN_ADDRESS, registers.get(Register::Rip));
     put(BUSY, 1);
+    put(RESULTS_ADDRESS, rest.received.map_or(slot.data + MESSAGE, |header| header.address) + MSG_CONTROLLEN);
+    if let Some(header) = rest.received {
+        put(MESSAGE + MSG_CONTROL, header.control);
+        put(MESSAGE + MSG_CONTROLLEN, capacity);
+        put(CAPACITY, capacity);
+    }
     let [mut second, mut third] = rest.arguments;
     if let Some(iovecs) = &rest.iovecs {
         for (index, (address, length)) in (0..).zip(iovecs) {
@@ -77,12 +136,12 @@ pub(crate) fn finish_later(pid: Pid, stopped: &mut Stopped) -> io::Result<()> {
             put(IOVECS + index * IOVEC_BYTES + 8, *length);
         }
         let (list, count) = (slot.data + IOVECS, iovecs.len() as u64);
-        if rest.number == libc::SYS_writev {
+        if [libc::SYS_writev, libc::SYS_pwritev2].contains(&rest.number) {
             (second, third) = (list, count);
         } else {
-            // Set msg_iov and msg_iovlen. The peer's address and the control messages were sent with the first part.
-            put(MESSAGE + 16, list);
-            put(MESSAGE + 24, count);
+            // The peer's address and the control messages were sent with the first part.
+            put(MESSAGE + MSG_IOV, list);
+            put(MESSAGE + MSG_IOVLEN, count);
             (second, third) = (slot.data + MESSAGE, registers.get(Register::Rdx));
         }
     }
@@ -95,40 +154,46 @@ pub(crate) fn finish_later(pid: Pid, stopped: &mut Stopped) -> io::Result<()> {
     stopped.set_state(registers, mask)
 }
 
+/// The `msg_controllen` with which a call began. `before` is the header of the thread's call before the stop.
+fn control_capacity(pid: Pid, header: Header, before: Option<Header>, slots: &[Slot]) -> io::Result<u64> {
+    if let Some(slot) = slots.iter().find(|slot| slot.data + MESSAGE == header.address) {
+        return read_word(pid, slot.data + CAPACITY);
+    }
+    let before = before.filter(|before| (before.address, before.control) == (header.address, header.control));
+    before.map(|before| before.control_bytes).ok_or_else(|| io::Error::other("the control buffer's size is unknown"))
+}
+
 /// The remainder of the thread's system call, if that returned a short count.
 fn remainder_of(pid: Pid, registers: &Registers) -> io::Result<Option<Remainder>> {
     let (Some(number), Ok(done @ 1..)) = (registers.call(), u64::try_from(registers.result())) else { return Ok(None) };
     if is_rewound(registers) {
         return Ok(None);
     }
-    let [descriptor, second, third, fourth, ..] = registers.call_arguments();
+    let [descriptor, second, third, fourth, _, sixth] = registers.call_arguments();
     let flags = |word: u64| (word & 0xffff_ffff) as i32;
     const MAY_BE_SHORT: i32 =
         libc::MSG_DONTWAIT | libc::MSG_OOB | libc::MSG_PEEK | libc::MSG_TRUNC | libc::MSG_ERRQUEUE;
     let waits = |flags: i32, receives: bool| flags & MAY_BE_SHORT == 0 && (!receives || flags & libc::MSG_WAITALL != 0);
+    let mut received = None;
     let iovecs = match number {
         libc::SYS_write => None,
         libc::SYS_sendto if waits(flags(fourth), false) => None,
         libc::SYS_recvfrom if waits(flags(fourth), true) => None,
         libc::SYS_writev => Some((second, third)),
+        libc::SYS_pwritev2 if flags(sixth) & libc::RWF_NOWAIT == 0 => Some((second, third)),
         libc::SYS_sendmsg | libc::SYS_recvmsg if waits(flags(third), number == libc::SYS_recvmsg) => {
-            let mut header = [0; MESSAGE_BYTES];
-            read(pid, second, &mut header)?;
-            let word = |index: usize| u64::from_ne_bytes(std::array::from_fn(|byte| header[index * 8 + byte]));
-            // A caller that receives control messages needs them together with their data, so the short count stands.
-            if number == libc::SYS_recvmsg && word(5) != 0 {
-                return Ok(None);
-            }
-            Some((word(2), word(3)))
+            let header = Header::read(pid, second)?;
+            received = (number == libc::SYS_recvmsg).then_some(header);
+            Some(header.iovecs)
         }
         _ => return Ok(None),
     };
     let rest = match iovecs {
-        None if done < third => Remainder { number, arguments: [second + done, third - done], iovecs: None },
+        None if done < third => Remainder { number, arguments: [second + done, third - done], iovecs: None, received },
         None => return Ok(None),
         Some((list, count)) => {
             let Some(iovecs) = iovecs_left(pid, list, count, done)? else { return Ok(None) };
-            Remainder { number, arguments: [0; 2], iovecs: Some(iovecs) }
+            Remainder { number, arguments: [0; 2], iovecs: Some(iovecs), received }
         }
     };
     Ok(is_blocking_stream(pid, flags(descriptor))?.then_some(rest))
@@ -141,7 +206,7 @@ fn is_rewound(registers: &Registers) -> bool {
     registers.get(Register::Rip).wrapping_add(CALL_BYTES) == registers.get(Register::Rcx)
 }
 
-/// The iovecs that remain after `done` bytes; `None` if there are none or too many for a slot.
+/// The iovecs that remain after `done` bytes; `None` if there are none.
 fn iovecs_left(pid: Pid, list: u64, count: u64, done: u64) -> io::Result<Option<Vec<(u64, u64)>>> {
     let Some(count) = usize::try_from(count).ok().filter(|count| *count <= libc::UIO_MAXIOV as usize) else {
         return Ok(None);
@@ -160,7 +225,7 @@ fn iovecs_left(pid: Pid, list: u64, count: u64, done: u64) -> io::Result<Option<
         }
         done -= length;
     }
-    Ok((1..=IOVECS_MAX).contains(&iovecs.len()).then(|| iovecs.into()))
+    Ok((!iovecs.is_empty()).then(|| iovecs.into()))
 }
 
 /// Whether a file descriptor is a blocking pipe, terminal or stream socket.
@@ -182,62 +247,63 @@ fn is_blocking_stream(pid: Pid, descriptor: i32) -> io::Result<bool> {
 struct Slot {
     code: u64,
     data: u64,
+    data_bytes: u64,
 }
 
-fn slots(code: u64) -> impl Iterator<Item = Slot> {
-    (0..SLOTS).map(move |index| Slot { code: code + index * CODE_BYTES, data: code + PAGE + index * DATA_BYTES })
+fn slots(code: u64, data_bytes: u64) -> impl Iterator<Item = Slot> {
+    let slot =
+        move |index| Slot { code: code + index * CODE_BYTES, data: code + PAGE + index * data_bytes, data_bytes };
+    (0..SLOTS).map(slot)
 }
 
-/// Finds a free slot, mapping new trampoline pages if necessary.
-fn free_slot(pid: Pid, stopped: &mut Stopped) -> io::Result<Option<Slot>> {
-    let page = code_page();
+/// The slots of all trampolines in a process.
+fn find_slots(pid: Pid) -> io::Result<Vec<Slot>> {
+    let (pages, mut all) = (DATA_BYTES.map(|bytes| (bytes, code_page(bytes))), Vec::new());
     for mapping in vm::maps(pid)? {
         let is_candidate =
             mapping.execute && !mapping.write && mapping.inode == 0 && mapping.end - mapping.start == PAGE;
-        let mut found = vec![0; page.len()];
-        if !is_candidate || read(pid, mapping.start, &mut found).is_err() || found != page {
-            continue;
-        }
-        for slot in slots(mapping.start) {
-            let mut busy = [0; 8];
-            read(pid, slot.data + BUSY, &mut busy)?;
-            if busy == [0; 8] {
-                return Ok(Some(slot));
-            }
+        let mut found = [0; (SLOTS * CODE_BYTES) as usize];
+        if is_candidate && read(pid, mapping.start, &mut found).is_ok() {
+            let same = pages.iter().filter(|(_, page)| *page == found);
+            all.extend(same.flat_map(|(bytes, _)| slots(mapping.start, *bytes)));
         }
     }
-    Ok(slots(install(pid, stopped, &page)?).next())
+    Ok(all)
+}
+
+/// Finds a free slot for this much data, mapping new trampoline pages if necessary.
+fn free_slot(pid: Pid, stopped: &mut Stopped, existing: Vec<Slot>, bytes: u64) -> io::Result<Slot> {
+    for slot in existing {
+        if slot.data_bytes >= bytes && read_word(pid, slot.data + BUSY)? == 0 {
+            return Ok(slot);
+        }
+    }
+    let data_bytes = DATA_BYTES[usize::from(bytes > DATA_BYTES[0])];
+    let code = install(stopped, data_bytes)?;
+    Ok(Slot { code, data: code + PAGE, data_bytes })
 }
 
 /// Maps the trampoline pages, and returns their address.
-fn install(pid: Pid, stopped: &mut Stopped, page: &[u8]) -> io::Result<u64> {
+fn install(stopped: &mut Stopped, data_bytes: u64) -> io::Result<u64> {
     let region = Region::install(stopped, REGION_AT, true)?;
-    let made = (|| {
-        let mut batch = SyscallBatch::new();
-        let protection = libc::PROT_READ | libc::PROT_WRITE;
-        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-        let length = (1 + DATA_PAGES) * PAGE;
-        let arguments = [0.into(), length.into(), protection.into(), flags.into(), (-1).into(), 0.into()];
-        let mapped = batch.require(libc::SYS_mmap, &arguments);
-        let start = batch.run(stopped, region)?.get(mapped)?;
-        write(pid, start, page)?;
-        let mut batch = SyscallBatch::new();
-        let protection = libc::PROT_READ | libc::PROT_EXEC;
-        batch.require(libc::SYS_mprotect, &[start.into(), PAGE.into(), protection.into()]);
-        batch.run(stopped, region)?;
-        Ok(start)
-    })();
+    let mut batch = SyscallBatch::new();
+    let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+    let length = PAGE + SLOTS * data_bytes;
+    let arguments = [0.into(), length.into(), protection.into(), flags.into(), (-1).into(), 0.into()];
+    let mapped = batch.require(libc::SYS_mmap, &arguments);
+    // PR_SET_MDWE forbids making a writable page executable, so the code is written through /proc/PID/mem.
+    let (protection, flags) = (libc::PROT_READ | libc::PROT_EXEC, flags | libc::MAP_FIXED);
+    batch
+        .require(libc::SYS_mmap, &[mapped.into(), PAGE.into(), protection.into(), flags.into(), (-1).into(), 0.into()]);
+    let results = batch.run(stopped, region);
     region.remove(stopped)?;
-    made
+    let start = results?.get(mapped)?;
+    Memory::open(stopped.thread())?.write(start, &code_page(data_bytes)).map(|()| start)
 }
 
 /// The code of all slots.
-fn code_page() -> Vec<u8> {
-    let mut page = Vec::new();
-    for slot in slots(0) {
-        page.extend_from_slice(&slot_code(slot.code, slot.data));
-    }
-    page
+fn code_page(data_bytes: u64) -> Vec<u8> {
+    slots(0, data_bytes).flat_map(|slot| slot_code(slot.code, slot.data)).collect()
 }
 
 /// The machine code of a slot. Like a system call, it preserves all registers except rax, rcx and r11.
@@ -253,7 +319,12 @@ fn slot_code(code: u64, data: u64) -> [u8; CODE_BYTES as usize] {
     };
     bytes.extend_from_slice(&[0x0f, 0x05]); // syscall
     bytes.extend_from_slice(&[0x48, 0x85, 0xc0]); // test rax, rax
-    bytes.extend_from_slice(&[0x7e, 0x09]); // jle 1f
+    bytes.extend_from_slice(&[0x7e, 0x25]); // jle 1f
+    with_word(&mut bytes, &[0x48, 0x8b, 0x0d], RESULTS_ADDRESS, &[]); // mov rcx, [results]
+    with_word(&mut bytes, &[0x4c, 0x8b, 0x1d], MESSAGE + MSG_CONTROLLEN, &[]); // mov r11, [msg_controllen]
+    bytes.extend_from_slice(&[0x4c, 0x89, 0x19]); // mov [rcx], r11
+    with_word(&mut bytes, &[0x44, 0x8b, 0x1d], MESSAGE + MSG_FLAGS, &[]); // mov r11d, [msg_flags]
+    bytes.extend_from_slice(&[0x44, 0x89, 0x59, 0x08]); // mov [rcx + 8], r11d
     with_word(&mut bytes, &[0x48, 0x03, 0x05], DONE, &[]); // add rax, [done]
     bytes.extend_from_slice(&[0xeb, 0x07]); // jmp 2f
     with_word(&mut bytes, &[0x48, 0x8b, 0x05], DONE, &[]); // 1: mov rax, [done]
@@ -273,6 +344,11 @@ fn read(pid: Pid, address: u64, buffer: &mut [u8]) -> io::Result<()> {
         read if read == length => Ok(()),
         _ => Err(io::Error::from_raw_os_error(libc::EFAULT)),
     }
+}
+
+fn read_word(pid: Pid, address: u64) -> io::Result<u64> {
+    let mut word = [0; 8];
+    read(pid, address, &mut word).map(|()| u64::from_ne_bytes(word))
 }
 
 fn write(pid: Pid, address: u64, data: &[u8]) -> io::Result<()> {
@@ -316,7 +392,7 @@ mod tests {
         registers.set(Register::Rax, registers.get(Register::OrigRax));
         registers.set(Register::Rip, registers.get(Register::Rip) - CALL_BYTES);
         stopped.set_state(registers, mask).unwrap();
-        finish_later(pid, &mut stopped).unwrap();
+        finish_later(pid, &mut stopped, &ControlBuffers::default()).unwrap();
         stopped.release().unwrap();
 
         let mut received = Vec::new();

@@ -22,6 +22,7 @@ use sys::process::PidNamespace;
 use crate::container::table::Containers;
 use crate::inbox::Inbox;
 use crate::terminals;
+use crate::threads::control_buffers::ControlBuffers;
 use crate::threads::restarted_timeouts::RestartedTimeouts;
 use crate::threads::timed_syscalls::InterruptedCalls;
 use crate::threads::tracers::Tracers;
@@ -45,6 +46,7 @@ pub struct SandboxView {
     pub calls: InterruptedCalls,
     /// The deadlines of the calls whose timeouts a pause restarts.
     pub timeouts: RestartedTimeouts,
+    pub control_buffers: ControlBuffers,
     pub libraries: libraries::Inherited,
     pub tracers: Tracers,
     /// The threads that a freeze skips.

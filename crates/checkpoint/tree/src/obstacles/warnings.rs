@@ -3,12 +3,10 @@
 //! The job keeps running, so a process or file that can't be read is skipped.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::fs::{self, File};
-use std::io::{BufRead, BufReader};
+use std::fs;
 use std::os::fd::AsFd;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use checkpoint_memory::may_lose_protection;
 use checkpoint_model::error::Result;
 use checkpoint_model::job::TrackedProcess;
 use checkpoint_sandbox::enter::visit;
@@ -32,15 +30,6 @@ pub(crate) fn find(inside: &SandboxView, processes: &[TrackedProcess]) -> Result
     let mut compared = HashSet::from(WITH_SYSCTLS.map(|(name, _)| sys::proc::namespace(inside.init, name).ok()));
     for &TrackedProcess { process, pid, .. } in processes {
         let mut warn = |text: String| of_processes.entry(text).or_default().push(process);
-        if has_numa_policy(pid) {
-            warn("its NUMA policy is reset, because NUMA nodes differ between machines".to_owned());
-        }
-        if may_lose_protection(pid) {
-            warn(
-                "its calls of mlock, mseal or pkey_mprotect during pre-copy can be lost; earlier ones are kept"
-                    .to_owned(),
-            );
-        }
         for directory in notifying_directories(pid) {
             warn(format!("it gets no more signals for {} (F_NOTIFY); inotify watches migrate", directory.display()));
         }
@@ -95,16 +84,6 @@ fn shared_ports(table: &str) -> BTreeSet<u16> {
         (remote.ends_with(":0000") && !bound.insert(local)).then_some(port)
     });
     shared.collect()
-}
-
-fn has_numa_policy(pid: Pid) -> bool {
-    /// The kernel walks a mapping's pages for each line, and produces only as many lines as are read.
-    const BUFFER_BYTES: usize = 128;
-    // The first line shows the process's policy. Those of single mappings have no effect with one NUMA node.
-    let lines = if Path::new("/sys/devices/system/node/node1").exists() { usize::MAX } else { 1 };
-    let Ok(file) = File::open(format!("/proc/{pid}/numa_maps")) else { return false };
-    let mut lines = BufReader::with_capacity(BUFFER_BYTES, file).lines().map_while(std::io::Result::ok).take(lines);
-    lines.any(|line| line.split(' ').nth(1).is_some_and(|policy| !["default", "local"].contains(&policy)))
 }
 
 /// The kernel doesn't list `F_NOTIFY` requests, but each makes the caller the owner of its descriptor.

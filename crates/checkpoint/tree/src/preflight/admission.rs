@@ -22,6 +22,7 @@ use checkpoint_sandbox::sandbox::Sandbox;
 use checkpoint_sandbox::view::SandboxView;
 use sys::Pid;
 
+use crate::preflight::limits;
 use crate::preflight::machine::{self, Machine};
 use crate::preflight::mismatch::Mismatch;
 use crate::preflight::offer::Offer;
@@ -107,6 +108,7 @@ fn evaluate(offer: &Offer, root: Pid, chooses_timer_ids: bool) -> Evaluation {
     }
     let mut evaluation =
         Evaluation { mismatches: machine_mismatches(offer, chooses_timer_ids), mapped: MappedFiles::default() };
+    evaluation.mismatches.extend(limits::mismatches(&offer.limits, root));
     for program in &offer.programs {
         if let Err(error) = std::fs::metadata(below_root(root, Path::new(program))) {
             evaluation.mismatches.push(Mismatch::MissingProgram { path: program.clone(), error: error.to_string() });

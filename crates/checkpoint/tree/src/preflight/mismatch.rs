@@ -54,6 +54,15 @@ pub enum Mismatch {
         /// The release of the target's kernel.
         kernel: String,
     },
+    /// A soft limit of the job exceeds the target's hard limit, which its migd can't raise.
+    ResourceLimit {
+        /// The resource, without `RLIMIT_`.
+        name: String,
+        /// The job's limit.
+        needed: u64,
+        /// The target's limit.
+        allowed: u64,
+    },
     /// A program of the job is missing.
     MissingProgram {
         /// Its path.
@@ -124,6 +133,7 @@ impl Mismatch {
             Mismatch::Vdso { .. } => "vdso",
             Mismatch::Fuse => "fuse",
             Mismatch::TimerId { .. } => "timer_id",
+            Mismatch::ResourceLimit { .. } => "resource_limit",
             Mismatch::MissingProgram { .. } => "missing_program",
             Mismatch::MissingFile { .. } => "missing_file",
             Mismatch::FileSize { .. } => "file_size",
@@ -151,6 +161,9 @@ impl Mismatch {
             Mismatch::Vdso { .. } => "upgrade migd on the source and restart the job, or boot the same kernel on both nodes".into(),
             Mismatch::Fuse => "load the module on the target: modprobe fuse".into(),
             Mismatch::TimerId { .. } => "boot Linux 6.15 or later on the target".into(),
+            Mismatch::ResourceLimit { name, .. } => {
+                format!("raise Limit{name}= in the unit of the target's daemon, or give it CAP_SYS_RESOURCE")
+            }
             Mismatch::MissingProgram { path, .. } => format!("install {path} on the target"),
             Mismatch::MissingFile { .. } => {
                 "add --ship to migd move to copy the job's open files, or --volume DIR to copy a whole directory".into()
@@ -197,6 +210,10 @@ impl fmt::Display for Mismatch {
             Mismatch::Fuse => f.write_str("/dev/fuse is missing, so the job's processes would get other start times"),
             Mismatch::TimerId { id, kernel } => {
                 write!(f, "kernel {kernel} can't recreate the job's POSIX timer with ID {id}")
+            }
+            Mismatch::ResourceLimit { name, needed, allowed } => {
+                let needed = if *needed == u64::MAX { "unlimited".to_owned() } else { needed.to_string() };
+                write!(f, "the job's RLIMIT_{name} is {needed}, but the hard limit is {allowed}")
             }
             Mismatch::MissingProgram { path, error } => write!(f, "the job's program {path} is missing: {error}"),
             Mismatch::MissingFile { path, error, is_written } => {

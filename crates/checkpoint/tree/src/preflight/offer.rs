@@ -53,6 +53,8 @@ pub struct Offer {
     pub timer_ids: u32,
     /// `None` if the image will have no accounts.
     pub code: Option<OfferedCode>,
+    /// The highest soft limit of each resource in any process.
+    pub limits: Vec<u64>,
     /// The security labels that the job's programs have given to its threads.
     pub labels: Option<RequiredLabels>,
     pub settings: OfferedSettings,

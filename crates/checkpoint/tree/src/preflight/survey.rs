@@ -27,6 +27,7 @@ use sys::{Pid, libc};
 
 use crate::accounting::OfferedCode;
 use crate::files::tmpfs::dump;
+use crate::preflight::limits;
 use crate::preflight::machine::{self, Machine};
 use crate::preflight::offer::{Offer, ProcessSummary};
 use crate::process::lineage::Lineage;
@@ -266,6 +267,7 @@ pub(crate) fn offer(inside: &SandboxView, processes: &[TrackedProcess]) -> Resul
         processes: summaries,
         timer_ids,
         code: Some(code),
+        limits: limits::needed(inside, processes),
         ..Offer::default()
     })
 }

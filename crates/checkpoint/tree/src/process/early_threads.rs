@@ -84,10 +84,10 @@ pub(crate) fn are_possible(namespaces: &Namespaces, process: u32) -> bool {
     namespaces.member(process).is_none_or(|member| (member.mounts, member.users, member.children) == (0, 0, None))
 }
 
-/// Creates the threads of a stub that is still single-threaded. `open` is any open fd in the stub.
+/// Creates the threads of a stub, besides those that have forked other stubs. `open` is any open fd in the stub.
 pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, open: RawFd) -> Result<()> {
     let preview: ThreadsPreview = codec::from_slice(preview).map_err(|error| Error::Image(error.to_string()))?;
-    if !stub.threads.is_empty() {
+    if !stub.early_threads.numbers.is_empty() {
         return Ok(());
     }
     if let Err(error) = grow_fd_table(stub, preview.descriptors, open) {
@@ -99,19 +99,21 @@ pub(crate) fn make(stub: &mut Stub, preview: &[u8], pids: &PidNamespace, open: R
     // Some TIDs may still be in use by stubs of processes that have exited on the source.
     let inner = |number: &u32| preview.inner_numbers.get(number).cloned().unwrap_or_default();
     let mut numbers = Vec::from_iter(preview.numbers.iter().map(|number| [vec![*number], inner(number)].concat()));
-    numbers.retain(|own| own.len() == 1 + stub.levels.len());
+    let parents: HashSet<u32> = stub.threads.keys().copied().collect();
+    numbers.retain(|own| own.len() == 1 + stub.levels.len() && !parents.contains(&own[0]));
     if let Err(error) = stub.make_threads(&numbers, pids) {
         tracing::debug!(process = stub.process, %error, "failed to create threads during pre-copy");
     }
     let mut identity = SyscallBatch::new();
     restore::set_identity(&mut identity, &preview.credentials, restore::set_same_users);
-    let mut all: Vec<(&mut Stopped, SyscallBatch)> =
-        stub.threads.values_mut().map(|thread| (thread, identity.clone())).collect();
+    let made = stub.threads.iter_mut().filter(|(number, _)| !parents.contains(number));
+    let mut all: Vec<(&mut Stopped, SyscallBatch)> = made.map(|(_, thread)| (thread, identity.clone())).collect();
     if let Err(error) = inject::run_in_threads(&mut all, stub.region) {
         tracing::debug!(process = stub.process, %error, "failed to create threads during pre-copy");
-        return stub.end_threads(|_| false);
+        return stub.end_threads(|thread| parents.contains(&thread));
     }
-    let numbers = stub.threads.keys().map(|number| (*number, inner(number))).collect();
+    let made = stub.threads.keys().filter(|number| !parents.contains(number));
+    let numbers = made.map(|number| (*number, inner(number))).collect();
     stub.early_threads = EarlyThreads {
         numbers,
         credentials: preview.credentials,
@@ -153,7 +155,7 @@ pub(crate) fn discard_mismatched(stubs: &mut Stubs, image: &TreeImage) -> Result
             matching(live, &stub.early_threads)
         };
         stub.end_threads(|thread| matching.contains(&thread))?;
-        kept += matching.len();
+        kept += stub.threads.len();
     }
     tracing::info!("{kept} threads were created before the pause");
     Ok(())
@@ -172,10 +174,12 @@ fn matching(live: &LiveProcess, early: &EarlyThreads) -> HashSet<u32> {
     // A thread can't install filters of its own once it has dropped its privileges.
     let common = seccomp::common(&live.threads);
     let fits = live.threads.iter().filter(|thread| {
-        early.numbers.get(&thread.thread) == Some(&thread.numbers)
-            && thread.credentials == early.credentials
-            && thread.filters.len() == common
-            && thread.places.is_none()
+        // A thread that was created to fork a stub is still privileged.
+        !early.contains(thread.thread)
+            || early.numbers.get(&thread.thread) == Some(&thread.numbers)
+                && thread.credentials == early.credentials
+                && thread.filters.len() == common
+                && thread.places.is_none()
     });
     fits.map(|thread| thread.thread).collect()
 }

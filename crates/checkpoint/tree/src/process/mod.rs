@@ -5,6 +5,7 @@
 //! | `dump` | saves a frozen process |
 //! | `sleepers` | dumps sleeping threads before the pause, and exempts them from a freeze |
 //! | `lineage` | reads the parents and sessions of the job's processes |
+//! | `parent_threads` | finds the threads that forked them |
 //! | `fork_order` | plans the forks that reproduce these parents and sessions |
 //! | `stubs` | empty processes on the target, into which images are restored |
 //! | `early_filter` | installs a common seccomp profile on the target during pre-copy |
@@ -21,6 +22,7 @@ pub(crate) mod early_threads;
 pub(crate) mod exited;
 pub(crate) mod fork_order;
 pub(crate) mod lineage;
+pub(crate) mod parent_threads;
 pub(crate) mod restore;
 pub(crate) mod sleepers;
 pub mod state;

@@ -50,11 +50,6 @@ pub struct DumpedMemory {
 }
 
 impl Source {
-    /// Makes the dump read the flags of all mappings, at 20 ms per GB. Otherwise it may use those from pre-copy.
-    pub fn forget_mapping_flags(&mut self) {
-        self.tracker.forget_flags();
-    }
-
     /// The first half of a dump: sends the remaining dirty pages. The sink isn't needed afterwards.
     pub fn dump_memory(&mut self, sink: &mut dyn MemorySink) -> Result<DumpedMemory> {
         if self.frozen.is_empty() {
@@ -68,7 +63,7 @@ impl Source {
             self.spares.pop().unwrap_or_default(),
         )?;
         self.leave_vdso()?;
-        self.find_idle_processes()?;
+        self.find_idle_processes();
         self.deadline.check()?;
         let living = self.inside.living()?;
         let zombies = self.note_lineage(&living)?;
@@ -85,6 +80,7 @@ impl Source {
             inside: &self.inside,
             zombies,
             exit_signals,
+            parent_threads: &mut self.parent_threads,
             scan: Box::new(|| Ok(namespaces.clone())),
             deadline: self.deadline,
         };
@@ -241,7 +237,7 @@ impl Source {
             namespaces: unshared::DumpedNamespaces { all: namespaces, .. },
             ..
         } = context;
-        record_stop_notifications(&mut images, &layout.namespaces, &mut SourceInjector(&mut by_pid))?;
+        record_notifications(&mut images, &layout.namespaces, &mut SourceInjector(&mut by_pid))?;
         check_terminals(&images, &descriptors)?;
         let mut profiles = Labels::read(&self.inside.proc, by_pid.keys().copied())?.profiles;
         for ProcessImage { process, state, .. } in &mut images {
@@ -287,7 +283,6 @@ impl Source {
             memory_files,
             tmpfs,
         };
-        self.clocks = image.clocks;
         self.note_locks(&image)?;
         Ok(image)
     }
@@ -309,28 +304,33 @@ impl Source {
     }
 }
 
-/// Records, for each stopped process, whether its parent has collected the stop notification.
-fn record_stop_notifications(
+/// Records whether each process's parent has collected the notification that it was stopped or continued.
+fn record_notifications(
     images: &mut [ProcessImage],
     nested: &Namespaces,
-    batches: &mut SourceInjector<'_, '_>,
+    injector: &mut SourceInjector<'_, '_>,
 ) -> Result<()> {
-    for image in images {
+    let (mut batches, mut children) = (BTreeMap::<u32, SyscallBatch>::new(), Vec::new());
+    // The notification matters only if the parent is a process of the job.
+    for image in images.iter_mut().filter(|image| injector.0.contains_key(&image.parent)) {
         let ProcessState::Alive(live) = &mut image.state else { continue };
-        // The notification matters only if the parent is a process of the job.
-        if live.stopped_by.is_none() || !batches.0.contains_key(&image.parent) {
-            continue;
-        }
-        let mut batch = SyscallBatch::new();
+        let batch = batches.entry(image.parent).or_default();
         let info = batch.reserve(128);
-        let options = libc::WSTOPPED | libc::WNOHANG | libc::WNOWAIT;
+        let event = if live.stopped_by.is_some() { libc::WSTOPPED } else { libc::WCONTINUED };
+        let options = event | libc::WNOHANG | libc::WNOWAIT | libc::__WALL;
         let number = nested.number_for(image.parent, image.process).unwrap_or(0);
         let wait = [libc::P_PID.into(), number.into(), info.into(), options.into(), 0.into()];
-        let wait = batch.syscall(libc::SYS_waitid, &wait);
-        let failed = |error| Error::process(image.parent, "querying a stopped child", error);
-        let results = batches.run(image.parent, &batch).map_err(failed)?;
+        children.push((image.parent, live, batch.syscall(libc::SYS_waitid, &wait), info));
+    }
+    let batches = Vec::from_iter(batches);
+    let results = injector.run_each(&batches, "querying its children")?;
+    let results = BTreeMap::from_iter(batches.iter().map(|(parent, _)| *parent).zip(results));
+    for (parent, live, wait, info) in children {
+        let Some(results) = results.get(&parent).filter(|results| results.get(wait).is_ok()) else { continue };
         // siginfo_t: si_pid stays 0 if no notification is pending.
-        live.stop_seen = results.get(wait).is_ok() && results.word(info.plus(16)) & 0xffff_ffff == 0;
+        let is_pending = results.word(info.plus(16)) & 0xffff_ffff != 0;
+        live.stop_seen = live.stopped_by.is_some() && !is_pending;
+        live.was_continued = live.stopped_by.is_none() && is_pending;
     }
     Ok(())
 }

@@ -66,16 +66,10 @@ impl Source {
     }
 
     /// The job must be frozen.
-    pub(super) fn find_idle_processes(&mut self) -> Result<()> {
+    pub(super) fn find_idle_processes(&mut self) {
         if let Some(idle) = self.stops.idle.take() {
             self.unchanged = idle.unchanged(self.frozen.iter().map(|held| &held.frozen), self.verifies);
         }
-        if let Some(process) = self.unchanged.processes().find(|it| self.verifies && self.tracker.has_stale_flags(*it))
-        {
-            return Err(Error::Image(format!("the mappings of process {process} have changed unnoticed")));
-        }
-        self.tracker.trust_flags(self.unchanged.processes());
-        Ok(())
     }
 
     /// Makes the dump omit the descriptors of those previewed sockets that stay unchanged. Returns the messages for

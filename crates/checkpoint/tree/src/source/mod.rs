@@ -59,6 +59,7 @@ use crate::preflight::survey;
 use crate::process::dump::{StatusFiles, Unchanged};
 use crate::process::early_threads;
 use crate::process::lineage::Lineage;
+use crate::process::parent_threads::ParentThreads;
 use crate::process::restore::signal_actions::EarlyActions;
 use crate::process::sleepers::Sleepers;
 use crate::process::stubs::NAMESPACE_INIT;
@@ -127,6 +128,7 @@ pub struct Source {
     landlock_calls: u64,
     /// Nested namespaces.
     scanner: Scanner,
+    parent_threads: ParentThreads,
     /// By PID, the timers whose signals the dump dequeued. An abort rearms them relative to `clocks`.
     timers: Vec<(u32, Vec<PosixTimer>)>,
     clocks: Clocks,
@@ -191,6 +193,7 @@ impl Source {
             queue_directory: None,
             landlock_calls: 0,
             scanner: Scanner::default(),
+            parent_threads: ParentThreads::default(),
             timers: Vec::new(),
             clocks: Clocks::default(),
             names: Vec::new(),
@@ -258,19 +261,12 @@ impl Source {
         warnings::find(&self.inside, &self.inside.living()?)
     }
 
-    /// Like [`Source::warnings`], for changes during pre-copy that the dump has missed. It takes up to 20 ms per GB, so
-    /// call it after the commit.
+    /// Like [`Source::warnings`], for changes during pre-copy that the dump has missed. Call it after the commit.
     pub fn late_warnings(&self) -> Vec<String> {
-        let lost = "a call of mlock, mseal, pkey_mprotect or MADV_DONTDUMP during pre-copy was lost; restart the job if it \
-                    needs that protection";
         let sysctls = self.settings.missed(self.inside.init).into_iter();
         let sysctls =
             sysctls.map(|name| format!("a change of {name} during pre-copy was lost; set it again with `migd exec`"));
-        self.tracker
-            .with_missed_protection()
-            .map(|process| format!("process {process}: {lost}"))
-            .chain(sysctls)
-            .collect()
+        sysctls.collect()
     }
 
     /// Probes for [`landlock`] rules if the job may have added any since the last probe.
@@ -344,6 +340,7 @@ impl Source {
             inside,
             zombies,
             exit_signals: FxHashMap::default(),
+            parent_threads: &mut self.parent_threads,
             scan: Box::new(|| scanner.scan(inside)),
             deadline: Deadline::default(),
         };
@@ -452,6 +449,7 @@ impl Source {
         let mut delays = FREEZE_RETRY_DELAYS.into_iter();
         let frozen = loop {
             self.deadline.check()?;
+            freeze::note_known_control_buffers(&self.inside)?;
             let frozen = freeze::stop_by(&self.inside, None, &self.idle_threads, self.deadline)?;
             if frozen.is_empty() {
                 return Err(Error::Gone);
@@ -513,13 +511,14 @@ impl Source {
     }
 }
 
-/// Adds to each layout the attributes that can be set only by clone(2): namespaces and exit signals.
+/// Adds to each layout the attributes that can be set only by clone(2): namespaces, exit signals and parent threads.
 struct WithCloneAttributes<'a> {
     sink: &'a mut dyn MemorySink,
     inside: &'a SandboxView,
     zombies: Vec<Zombie>,
     /// The exit signals that are known already, by PID.
     exit_signals: FxHashMap<u32, i32>,
+    parent_threads: &'a mut ParentThreads,
     scan: Box<dyn FnMut() -> io::Result<Namespaces> + 'a>,
     deadline: Deadline,
 }
@@ -531,6 +530,7 @@ impl MemorySink for WithCloneAttributes<'_> {
             let read = || Some(self.inside.proc.stat(Task::Process(next.process)).ok()?.exit_signal);
             let signal = self.exit_signals.get(&next.process).copied().or_else(read);
             next.exit_signal = signal.filter(|signal| *signal >= 0 && *signal != libc::SIGCHLD);
+            next.parent_thread = self.parent_threads.of(self.inside, next.process, next.parent);
         }
         self.sink.layout(Layout { namespaces, zombies: self.zombies.clone(), ..layout })
     }

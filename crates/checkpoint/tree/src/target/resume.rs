@@ -98,6 +98,11 @@ impl Target {
     }
 
     fn complete_all(&mut self, image: &TreeImage, first: Root) -> Result<()> {
+        // The signals that this causes are discarded below.
+        for (ProcessImage { process, .. }, _) in alive(image).filter(|(_, live)| live.was_continued) {
+            let continued = self.stubs.get(*process)?.stop_and_continue();
+            continued.map_err(|error| Error::process(*process, "stopping and continuing it", error))?;
+        }
         // Children come first, because a parent has to consume a stopped child's notification. Processes between two
         // stopped ones form a batch.
         let mut living: Vec<_> = alive(image).collect();
@@ -137,15 +142,11 @@ impl Target {
     /// Stops a process and consumes the notification in its parent, which had already collected it on the source.
     fn stop_without_notification(&mut self, image: &ProcessImage) -> Result<()> {
         let number = self.stubs.number_for(image.parent, image.process);
-        let stub = self.stubs.get(image.process)?;
-        let failed = |error| Error::process(image.process, "stopping it again", error);
-        let mut threads: Vec<_> = std::iter::once(&mut stub.leader).chain(stub.threads.values_mut()).collect();
-        threads.iter_mut().try_for_each(|thread| thread.settle()).map_err(failed)?;
-        sys::process::kill(stub.pid, libc::SIGSTOP).map_err(failed)?;
-        threads.iter_mut().try_for_each(|thread| thread.enter_group_stop()).map_err(failed)?;
+        let stopped = self.stubs.get(image.process)?.stop();
+        stopped.map_err(|error| Error::process(image.process, "stopping it again", error))?;
         if self.stubs.contains(image.parent) {
             let mut batch = SyscallBatch::new();
-            let options = libc::WSTOPPED | libc::WNOHANG;
+            let options = libc::WSTOPPED | libc::WNOHANG | libc::__WALL;
             batch.syscall(libc::SYS_waitid, &[libc::P_PID.into(), number.into(), 0.into(), options.into(), 0.into()]);
             // The SIGCHLD is discarded with the other signals that the restore caused.
             self.stubs.get(image.parent)?.run(&batch, "collecting the stop of a child")?;

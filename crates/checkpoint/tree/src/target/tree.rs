@@ -49,6 +49,7 @@ impl Target {
         for entry in wanted.iter_mut().filter(|entry| entry.parent == INIT) {
             *entry = entry.below_container(self.container_main(&layout.namespaces, entry.process));
         }
+        self.stubs.expect_parent_threads(&layout.processes);
         let steps = fork_order::plan(&wanted, |process| self.stubs.session_of(process));
         let terminals: BTreeMap<u32, u32> =
             layout.processes.iter().filter_map(|process| Some((process.process, process.terminal?))).collect();

@@ -52,8 +52,8 @@ fn can_join_and_resize(migration: &mut Migration, start: u64, pages: u64) -> boo
     results.iter().all(|result| *result >= 0)
 }
 
-/// Calls `before` for each case, runs a round, calls `after`, and finishes. The pause guesses the flags of new mappings
-/// if the program `is_large`.
+/// Calls `before` for each case, runs a round, calls `after`, and finishes. If the program `is_large`, its smaps is
+/// slow to read.
 fn check(is_large: bool, before: fn(&Case, &Puppet), after: fn(&Case, &Puppet)) {
     let scratch = Scratch::new();
     let (puppet, mut migration) = Migration::start(&scratch);
@@ -71,8 +71,6 @@ fn check(is_large: bool, before: fn(&Case, &Puppet), after: fn(&Case, &Puppet)) 
             cases.push(Case { start: (1 << 40) + ((cases.len() as u64) << 24), flags, file, page, protection });
         }
     }
-    // Guessed flags lack MAP_NORESERVE.
-    cases.retain(|case| !is_large || case.flags & MAP_NORESERVE == 0);
     cases.iter().for_each(|case| before(case, &puppet));
     migration.round();
     cases.iter().for_each(|case| after(case, &puppet));
@@ -116,6 +114,24 @@ fn a_split_mapping_may_replace_two_others() {
         }
     };
     check(false, map_two, create_split);
+}
+
+#[test]
+fn a_mapping_of_many_parts_may_replace_two_others() {
+    const MANY: u64 = 200;
+    let scratch = Scratch::new();
+    let (puppet, mut migration) = Migration::start(&scratch);
+    let case = Case { start: 1 << 40, flags: ANONYMOUS, file: u64::MAX, page: 0, protection: PROT_READ };
+    case.map(&puppet, 0, 2);
+    case.map(&puppet, 4, 2);
+    migration.round();
+    case.map(&puppet, 0, MANY);
+    puppet.fill(case.start, MANY, 2);
+    for page in (0..MANY).step_by(2) {
+        puppet.call(libc::SYS_mprotect, &[case.start + page * PAGE, PAGE, PROT_READ as u64]);
+    }
+    migration.finish();
+    assert!(can_join_and_resize(&mut migration, case.start, MANY));
 }
 
 /// The kernel places a moved mapping on top of the target's copies of others, and next to unrelated ones.

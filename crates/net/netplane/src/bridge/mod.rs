@@ -142,8 +142,6 @@ pub(super) struct Bridge {
     pub(super) landlock_calls: u64,
     /// See [`crate::NetConfig::added_calls`].
     pub(super) added_calls: Option<std::sync::mpsc::Sender<sys::process::seccomp::Notification>>,
-    /// Number of its madvise(2) calls with `MADV_WIPEONFORK` or `MADV_DONTFORK`.
-    pub(super) fork_advice_calls: u64,
     pub(super) lost_options: options::lost_options::LostOptions,
     hooked: options::hooked_options::HookedOptions,
     takeover: Option<takeover::Takeover>,
@@ -182,7 +180,6 @@ impl Bridge {
             refused_async_io: None,
             landlock_calls: 0,
             added_calls: None,
-            fork_advice_calls: 0,
             lost_options: options::lost_options::LostOptions::default(),
             hooked: options::hooked_options::HookedOptions::default(),
             takeover: None,

@@ -93,7 +93,6 @@ impl Bridge {
             return;
         }
         if call.number == libc::SYS_madvise {
-            self.fork_advice_calls += 1;
             // This fails only if the caller was killed.
             let _ = sys::memory::missing::fault_in(sys::Pid::from_raw(call.thread), call.args[0], call.args[1]);
             self.reply(call, None, Reply::Proceed);

@@ -144,7 +144,6 @@ impl Pump {
                     let _ = reply.send(crate::Observations {
                         keys: scan.map_or_else(|| self.bridge.descriptor_keys(), DescriptorKeys::of_scan),
                         landlock_calls: self.bridge.landlock_calls,
-                        fork_advice_calls: self.bridge.fork_advice_calls,
                         lost_options: self.bridge.lost_options.used.iter().copied().collect(),
                     });
                 }

@@ -281,10 +281,6 @@ impl Driver {
         stdio: &StdioImage,
         externals: &Externals,
     ) -> Done {
-        // These flags decide what a child sees; random number generators detect a fork by them.
-        if externals.fork_advice_calls != self.precopy.fork_advice_calls {
-            tree.forget_mapping_flags();
-        }
         let memory = match self.send_last_pages(tree) {
             Ok(memory) => memory,
             Err(done) => return done,

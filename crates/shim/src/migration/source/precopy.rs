@@ -50,8 +50,6 @@ pub(super) struct Precopy {
     /// When the latest `RoundAck` arrived.
     pub acknowledged: Instant,
     files: FileRounds,
-    /// The job's count before the first round.
-    pub fork_advice_calls: u64,
 }
 
 struct SentRound {
@@ -79,7 +77,6 @@ impl Precopy {
             throttled: None,
             predicted: Breakdown::default(),
             acknowledged: Instant::now(),
-            fork_advice_calls: 0,
             files: FileRounds::new(limits.downtime_goal),
         }
     }
@@ -96,7 +93,6 @@ impl Driver {
 
     fn copy_round_of(&mut self, tree: &mut checkpoint::Source, number: u32) -> Result<(), Done> {
         if number == 1 {
-            self.precopy.fork_advice_calls = self.job.plane.observations().fork_advice_calls;
             self.stats.enter("precopy", self.peer.sent_bytes());
             self.peer.limit_rate(self.limits.bandwidth).map_err(Done::Broken)?;
             self.open_lanes().and_then(|()| self.outputs.send(&mut self.peer)).map_err(Done::Broken)?;

@@ -1,5 +1,5 @@
-//! Process memory: mappings and their content ([`vm`]), dirty page tracking ([`pagemap`], [`uffd`]), memory files
-//! ([`memfd`]), paging on demand ([`missing`], [`keeper`]), and [`zero_copy`] sends.
+//! Process memory: mappings and their content ([`vm`], [`vma`]), dirty page tracking ([`pagemap`], [`uffd`]), memory
+//! files ([`memfd`]), paging on demand ([`missing`], [`keeper`]), and [`zero_copy`] sends.
 
 pub mod keeper;
 pub mod memfd;
@@ -7,5 +7,6 @@ pub mod missing;
 pub mod pagemap;
 pub mod uffd;
 pub mod vm;
+pub mod vma;
 pub mod zero_copy;
 mod zero_pages;

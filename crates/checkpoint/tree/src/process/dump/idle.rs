@@ -1,7 +1,7 @@
 //! Queries idle processes before the pause.
 //!
 //! A single-threaded process is queried in the stop that starts its dirty page tracking. It is *idle* as long as it makes
-//! only [`NEUTRAL`] system calls from then on. The pause injects no query into it, and doesn't read its smaps.
+//! only [`NEUTRAL`] system calls from then on. The pause injects no query into it.
 //!
 //! The early state covers only what the process's own system calls change. Its registers, pages and descriptors, and the
 //! attributes that other processes can set, are always read in the pause.
@@ -21,7 +21,7 @@ use super::query::{self, InjectedState};
 use super::thread::Queried;
 use super::{PendingQuery, PrivateInfo, ProcessInfo, QueryResults};
 
-/// System calls that change neither an [`EarlyState`] nor a mapping, and reveal no usage that only a query can read.
+/// System calls that don't change an [`EarlyState`], and reveal no usage that only a query can read.
 #[rustfmt::skip]
 const NEUTRAL: &[i64] = {
     use libc::*;
@@ -46,7 +46,7 @@ const NEUTRAL: &[i64] = {
 pub(crate) struct IdleProcesses {
     counter: SyscallCounter,
     states: BTreeMap<u32, EarlyState>,
-    /// A process is queried only in its first stop, because only that one is certain to precede a read of its smaps.
+    /// A process is queried only in its first stop.
     queried: BTreeSet<u32>,
 }
 
@@ -157,11 +157,6 @@ impl Unchanged {
         self.trusted(process).is_some()
     }
 
-    /// Their PIDs.
-    pub fn processes(&self) -> impl Iterator<Item = u32> {
-        self.states.keys().copied()
-    }
-
     pub(super) fn private_info(&self, process: u32) -> Option<&PrivateInfo> {
         self.trusted(process).map(|state| &state.info)
     }
@@ -178,6 +173,7 @@ impl Unchanged {
         Ok(QueryResults {
             pending: query::pending_signals(number, thread)?,
             stopped_by: query::stopped_by(thread),
+            timers_read_ns: None,
             process: state.process.clone(),
             leader: state.leader(&facts, slack.unsigned_abs()),
             facts,

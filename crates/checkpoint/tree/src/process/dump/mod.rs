@@ -200,7 +200,7 @@ pub(crate) fn process(
     let inside = context.inside;
     let number = frozen.process;
     let failed = |what: &'static str| move |error: std::io::Error| Error::process(number, what, error);
-    let QueryResults { facts, pending, stopped_by, process: injected, leader } = queried;
+    let QueryResults { facts, pending, stopped_by, timers_read_ns, process: injected, leader } = queried;
     let ProcessInfo { living, stat, status, pid, program_is_the_jobs, .. } = facts;
     let task = Task::Process(living);
     let first_thread_ended = living != number && !frozen.threads.contains_key(&number);
@@ -243,10 +243,12 @@ pub(crate) fn process(
         pending,
         interval_timers: injected.interval_timers,
         posix_timers: injected.posix_timers,
+        timers_read_ns,
         limits: facts.limits,
         stopped_by,
         // Filled in later by querying the parent.
         stop_seen: false,
+        was_continued: false,
         dumpable: injected.dumpable,
         subreaper: injected.subreaper,
         huge_pages_disabled: injected.huge_pages_disabled,

@@ -15,6 +15,7 @@ use sys::ptrace::{Cause, Stopped};
 
 use super::thread::UsageQuery;
 use super::{ACTION_BYTES, ProcessInfo, SIGNAL_SET_BYTES, SIGNALS, thread};
+use crate::process::state::interval_timers::ClockReading;
 use crate::process::state::{amx, ldt, memory_barriers, posix_timers};
 
 /// A process's query before its syscalls have run.
@@ -34,6 +35,7 @@ pub(crate) struct QueryResults {
     pub(super) facts: ProcessInfo,
     pub(super) pending: Vec<ByteBuf>,
     pub(super) stopped_by: Option<i32>,
+    pub(super) timers_read_ns: Option<i64>,
     pub(super) process: InjectedState,
     pub(super) leader: thread::Queried,
 }
@@ -68,12 +70,13 @@ impl PendingQuery {
             thread.set_xstate(&xstate).map_err(|error| Error::process(number, "setting its registers", error))?;
         }
         let (stopped_by, leader) = (stopped_by(thread), leader.parse(&results));
-        let mut process = process.parse(&results, &facts.private.timers);
+        let (read_ns, mut process) = (process.clock.ns(&results), process.parse(&results, &facts.private.timers));
+        let has_timers = !process.posix_timers.is_empty() || process.interval_timers[0] != IntervalTimer::default();
         process.settings.extend(&leader.settings.changed);
         for (id, times) in expired {
             process.posix_timers.iter_mut().filter(|timer| timer.id == id).for_each(|timer| timer.expired = times);
         }
-        Ok(QueryResults { facts, pending, stopped_by, process, leader })
+        Ok(QueryResults { facts, pending, stopped_by, timers_read_ns: has_timers.then_some(read_ns), process, leader })
     }
 }
 
@@ -132,6 +135,8 @@ struct Query {
     interval_timers: [Address; 3],
     posix_timers: Vec<Address>,
     usage: [UsageQuery; 2],
+    /// It follows the timers, so that none expires early.
+    clock: ClockReading,
     brk: Slot,
     dumpable: Slot,
     subreaper: Address,
@@ -192,6 +197,7 @@ impl Query {
                 room
             })
             .collect();
+        let clock = ClockReading::append(batch);
         let merges = batch.syscall(libc::SYS_prctl, &[PR_GET_MEMORY_MERGE.into()]);
         const PKRU: u32 = 9;
         let keys = if sys::process::xstate_features() >> PKRU & 1 == 0 { 0 } else { KEYS };
@@ -210,6 +216,7 @@ impl Query {
             interval_timers,
             posix_timers,
             usage: [libc::RUSAGE_SELF, libc::RUSAGE_CHILDREN].map(|who| UsageQuery::append(batch, who)),
+            clock,
             brk: batch.require(libc::SYS_brk, &[0.into()]),
             dumpable: batch.require(libc::SYS_prctl, &[libc::PR_GET_DUMPABLE.into()]),
             subreaper,

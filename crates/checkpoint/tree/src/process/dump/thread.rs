@@ -3,14 +3,14 @@
 use std::cmp::Ordering;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
-use std::sync::mpsc;
+use std::sync::{OnceLock, mpsc};
 
 use checkpoint_model::clocks::Clocks;
 use checkpoint_model::deadline::Deadline;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::image::accounts::ResourceUsage;
 use checkpoint_model::image::thread_settings::{self, ThreadSettings};
-use checkpoint_model::image::{Credentials, Rseq, Scheduling, ThreadFsContext, ThreadImage};
+use checkpoint_model::image::{Credentials, MemoryPolicy, Rseq, Scheduling, ThreadFsContext, ThreadImage};
 use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::Cause;
 use checkpoint_sandbox::freeze::Frozen;
@@ -24,6 +24,7 @@ use sys::process::SchedulingAttributes;
 use sys::ptrace::Stopped;
 use sys::{Pid, libc};
 
+use crate::process::state::memory_policy;
 use crate::process::state::seccomp::Filters;
 use crate::process::unshared::ThreadNamespaces;
 
@@ -135,6 +136,7 @@ pub(super) struct Query {
     usage: UsageQuery,
     cpu_time: Address,
     settings: thread_settings::Query,
+    memory_policy: memory_policy::Query,
 }
 
 impl Query {
@@ -161,6 +163,7 @@ impl Query {
             secure_bits,
             name,
             settings: thread_settings::Query::append(batch),
+            memory_policy: memory_policy::Query::append(batch),
         }
     }
 
@@ -177,6 +180,7 @@ impl Query {
             secure_bits: low(results.get(self.secure_bits).unwrap_or_default()),
             name: results.data(self.name, NAME_BYTES).split(|byte| *byte == 0).next().unwrap_or_default().to_vec(),
             settings: self.settings.parse(results),
+            memory_policy: self.memory_policy.parse(results),
         }
     }
 }
@@ -192,6 +196,7 @@ pub(super) struct Queried {
     pub name: Vec<u8>,
     pub usage: ResourceUsage,
     pub settings: ThreadSettings,
+    memory_policy: Option<MemoryPolicy>,
 }
 
 /// Thread state that can be read without ptrace.
@@ -250,6 +255,7 @@ fn thread(
         name,
         usage,
         settings,
+        memory_policy,
     } = queried;
     let ThreadInfo { status, start_time, attributes, affinity, io_priority, robust_list, places, obstacle: _ } = info;
     let registers = stopped.registers()?;
@@ -275,6 +281,7 @@ fn thread(
             flags: attributes.flags,
             nice: attributes.nice,
             priority: attributes.priority,
+            slice_ns: Some(attributes.runtime).filter(|slice_ns| ![0, default_slice_ns(inside)].contains(slice_ns)),
             io_priority,
             affinity: (affinity != own_cpus).then_some(affinity),
         },
@@ -284,9 +291,16 @@ fn thread(
         places,
         settings: Some(settings),
         account: Some(inside.account(Subject::Thread(number), start_time, usage)),
+        memory_policy,
         dispatch: stopped.dispatch()?,
         numbers: status.numbers.get(1..).unwrap_or_default().to_vec(),
     })
+}
+
+/// The time slice of a thread that hasn't chosen one, which depends on the number of CPUs.
+fn default_slice_ns(inside: &SandboxView) -> u64 {
+    static KNOWN: OnceLock<u64> = OnceLock::new();
+    *KNOWN.get_or_init(|| sys::process::scheduling(inside.init).map_or(0, |init| init.runtime))
 }
 
 /// Reads the directories of a thread that has called `unshare(CLONE_FS)`.

@@ -34,7 +34,7 @@ use sys::process::XstateComponent;
 use sys::{fd, libc};
 
 use crate::process::dump::SIGNAL_SET_BYTES;
-use crate::process::state::{amx, ldt, memory_barriers, posix_timers, seccomp};
+use crate::process::state::{amx, interval_timers, ldt, memory_barriers, posix_timers, seccomp};
 use crate::process::stubs::{Stub, Stubs};
 
 pub(crate) use confinement::confine;
@@ -80,7 +80,7 @@ pub(crate) fn processes(
         leaders.extend(leader.map(|leader| (image.process, leader)));
         inherited.replace(&stubs.inside, image.process, live)?;
         set_after_identity(&mut batch, live);
-        timers.push(create_timers(&mut batch, live, &stubs.inside)?);
+        timers.push(create_timers(&mut batch, (image.process, live), tree, &stubs.inside)?);
         set_limits(&mut batch, &limits);
         last.push((image.process, batch));
     }
@@ -398,6 +398,10 @@ fn settings(stub: &Stub, live: &LiveProcess) -> SyscallBatch {
     if live.may_use_amx {
         amx::permit(&mut batch);
     }
+    if is_dumpable_for_root(live) {
+        let before = batch.syscall(libc::SYS_setfsgid, &[1.into()]);
+        batch.syscall(libc::SYS_setfsgid, &[before.into()]);
+    }
     batch
 }
 
@@ -484,13 +488,20 @@ fn make_threads_one_by_one(stubs: &mut Stubs, process: u32, live: &LiveProcess) 
 
 /// Appends the syscalls for state that a credential change resets.
 fn set_after_identity(batch: &mut SyscallBatch, live: &LiveProcess) {
-    // Only the kernel can set 2 (SUID_DUMP_ROOT); 0 is the closest value.
-    let dumpable = u32::from(live.dumpable == 1);
-    batch.require(libc::SYS_prctl, &[libc::PR_SET_DUMPABLE.into(), dumpable.into(), 0.into(), 0.into(), 0.into()]);
+    if !is_dumpable_for_root(live) {
+        let dumpable = u32::from(live.dumpable == 1);
+        batch.require(libc::SYS_prctl, &[libc::PR_SET_DUMPABLE.into(), dumpable.into(), 0.into(), 0.into(), 0.into()]);
+    }
     if live.memory_deny_write_execute != 0 {
         let value = live.memory_deny_write_execute;
         batch.require(libc::SYS_prctl, &[PR_SET_MDWE.into(), value.into(), 0.into(), 0.into(), 0.into()]);
     }
+}
+
+/// Whether a process gets the mode 2 of PR_SET_DUMPABLE. Only a change of credentials sets it, on a node whose
+/// `fs.suid_dumpable` has that value.
+fn is_dumpable_for_root(live: &LiveProcess) -> bool {
+    live.dumpable == 2 && std::fs::read("/proc/sys/fs/suid_dumpable").is_ok_and(|mode| mode.starts_with(b"2"))
 }
 
 /// Checks that the kernel can create timers with all IDs below `timer_ids`.
@@ -506,7 +517,12 @@ fn check_timer_ids(inside: &SandboxView, timer_ids: u32) -> Result<()> {
 
 /// Appends the syscalls that create POSIX timers. Returns each wanted ID with the address at which the kernel stores
 /// the actual one.
-fn create_timers(batch: &mut SyscallBatch, live: &LiveProcess, inside: &SandboxView) -> Result<Vec<(i32, Address)>> {
+fn create_timers(
+    batch: &mut SyscallBatch,
+    (process, live): (u32, &LiveProcess),
+    tree: &TreeImage,
+    inside: &SandboxView,
+) -> Result<Vec<(i32, Address)>> {
     // The kernel allocates IDs after the last one, so the highest has to come last.
     let mut timers: Vec<&PosixTimer> = live.posix_timers.iter().collect();
     timers.sort_by_key(|timer| timer.id);
@@ -530,13 +546,12 @@ fn create_timers(batch: &mut SyscallBatch, live: &LiveProcess, inside: &SandboxV
             }
             next = timer.id.saturating_add(1);
         }
+        let timer = posix_timers::recreatable(timer, (process, live), tree);
         // struct sigevent: value, signal, notify, thread.
         let mut event = timer.value.to_ne_bytes().to_vec();
         event.extend_from_slice(&timer.signal.to_ne_bytes());
         event.extend_from_slice(&timer.notify.to_ne_bytes());
-        let thread = live.threads.iter().find(|thread| thread.thread == timer.thread);
-        let number = thread.and_then(|thread| thread.numbers.last()).copied().unwrap_or(timer.thread);
-        event.extend_from_slice(&number.to_ne_bytes());
+        event.extend_from_slice(&timer.thread.to_ne_bytes());
         event.resize(64, 0);
         let event = batch.data(&event);
         let id = batch.data(&timer.id.to_ne_bytes());
@@ -563,6 +578,7 @@ pub(crate) fn start_clocks(stubs: &mut Stubs, processes: &[(u32, &LiveProcess)],
         batches.extend((!batch.is_empty()).then_some((process, batch)));
     }
     stubs.run_each(&batches, "starting its timers")?;
+    interval_timers::start_real_timers(stubs, processes, frozen_at)?;
     for &(process, live) in processes {
         let stub = stubs.get(process)?;
         for thread in live.threads.iter().filter(|thread| !thread.pending.is_empty()) {
@@ -597,41 +613,12 @@ fn discard_signals(stub: &Stub) -> SyscallBatch {
 fn signals_and_timers(number: u32, live: &LiveProcess, frozen_at: Clocks, now: Clocks) -> SyscallBatch {
     let mut batch = SyscallBatch::new();
     queue(&mut batch, number, None, &live.pending);
-
-    let passed_us = u64::try_from(now.monotonic_ns - frozen_at.monotonic_ns).unwrap_or_default() / 1000;
-    for (which, timer) in (0i32..).zip(&live.interval_timers) {
-        let is_wall = which == libc::ITIMER_REAL;
-        let (expired, left_us) = match timer.left_us {
-            // The timer has expired, and restarts when its signal is delivered. Its phase is unknown, so use a full
-            // period.
-            0 if is_wall => (0, timer.interval_us),
-            left_us if is_wall => checkpoint_descriptors::advance(left_us, timer.interval_us, passed_us),
-            left_us => (0, left_us),
-        };
-        if expired > 0 {
-            queue(&mut batch, number, None, &[alarm()]);
-        }
-        if left_us == 0 {
-            continue;
-        }
-        let value =
-            [timer.interval_us / 1_000_000, timer.interval_us % 1_000_000, left_us / 1_000_000, left_us % 1_000_000];
-        let value = batch.data(&value.map(u64::to_ne_bytes).concat());
-        batch.syscall(libc::SYS_setitimer, &[which.into(), value.into(), 0.into()]);
-    }
-    posix_timers::arm(&mut batch, &live.posix_timers, frozen_at, now);
+    interval_timers::start_cpu_timers(&mut batch, live);
+    posix_timers::arm(&mut batch, &live.posix_timers, live.timers_read_at(frozen_at), now);
     if live.locks_memory_to_come != 0 {
         batch.syscall(libc::SYS_mlockall, &[live.locks_memory_to_come.into()]);
     }
     batch
-}
-
-/// The `siginfo_t` that the kernel sends for ITIMER_REAL.
-fn alarm() -> ByteBuf {
-    const SI_KERNEL: i32 = 0x80;
-    let mut info = [libc::SIGALRM, 0, SI_KERNEL].map(i32::to_ne_bytes).concat();
-    info.resize(128, 0);
-    ByteBuf::from(info)
 }
 
 /// Appends the syscalls that requeue pending signals. A thread may forge a `siginfo_t` only for itself, so the main

@@ -158,8 +158,12 @@ fn restore(stub: &mut Stub, images: &[ThreadImage], layout: &ProcessLayout, load
 /// Whether [`set_registrations`] and the [`Loader`] restore all of a thread, and can later replace all of that.
 fn is_revertible(image: &ThreadImage) -> bool {
     let is_on_signal_stack = image.alternate_stack.1 & libc::SS_ONSTACK.cast_unsigned() != 0;
-    let is_plain = image.settings.is_none() && image.dispatch.is_none() && image.parent_death_signal == 0;
-    is_plain && !is_on_signal_stack && !amx::has_tiles(&image.xstate)
+    image.settings.is_none()
+        && image.dispatch.is_none()
+        && image.parent_death_signal == 0
+        && image.memory_policy.is_none()
+        && !is_on_signal_stack
+        && !amx::has_tiles(&image.xstate)
 }
 
 fn span(rseq: Rseq) -> Span {

@@ -16,7 +16,7 @@ use sys::process::{SchedulingAttributes, XstateComponent};
 use sys::ptrace::{Registers, Stopped, restart};
 
 use super::inside_root;
-use crate::process::state::{amx, xstate};
+use crate::process::state::{amx, memory_policy, xstate};
 use crate::process::stubs::Stub;
 
 /// Restores all threads except the main thread; they must already exist. Returns the main thread's image, unless it has
@@ -121,6 +121,9 @@ fn own_settings(image: &ThreadImage, identity: &Identity<'_>, live: &LiveProcess
     set_registrations(&mut batch, image);
     if let Some(own) = &image.settings {
         thread_settings::replace(&mut batch, &live.settings, own);
+    }
+    if let Some(policy) = &image.memory_policy {
+        memory_policy::set(&mut batch, policy);
     }
     let Identity { users, namespaces } = identity;
     let users_of = |thread: &ThreadImage| {
@@ -272,13 +275,14 @@ fn set_capabilities(batch: &mut SyscallBatch, effective: u64, permitted: u64, in
 }
 
 fn set_scheduling(thread: sys::Pid, scheduling: &Scheduling, possible: &CpuSet) -> std::io::Result<()> {
-    let Scheduling { policy, flags, nice, priority, io_priority, affinity } = scheduling;
-    if (*policy, *flags, *nice, *priority) != (0, 0, 0, 0) {
+    let Scheduling { policy, flags, nice, priority, slice_ns, io_priority, affinity } = scheduling;
+    if (*policy, *flags, *nice, *priority, *slice_ns) != (0, 0, 0, 0, None) {
         let attributes = SchedulingAttributes {
             policy: *policy,
             flags: *flags,
             nice: *nice,
             priority: *priority,
+            runtime: slice_ns.unwrap_or(0),
             ..SchedulingAttributes::default()
         };
         sys::process::set_scheduling(thread, &attributes)?;

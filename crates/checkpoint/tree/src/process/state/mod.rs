@@ -2,9 +2,11 @@
 //!
 //! | module | content |
 //! | --- | --- |
+//! | `interval_timers` | timers from setitimer(2) |
 //! | `ldt` | local descriptor tables |
 //! | `amx` | the permission for AMX, and room for its registers |
 //! | `memory_barriers` | registrations for membarrier(2) |
+//! | `memory_policy` | NUMA policies of threads |
 //! | `posix_timers` | timers from timer_create(2) |
 //! | `robust_futexes` | robust futex lists |
 //! | [`seccomp`] | seccomp filters |
@@ -13,8 +15,10 @@
 //! | `xstate` | floating-point and vector registers |
 
 pub(crate) mod amx;
+pub(crate) mod interval_timers;
 pub(crate) mod ldt;
 pub(crate) mod memory_barriers;
+pub(crate) mod memory_policy;
 pub(crate) mod posix_timers;
 pub(crate) mod robust_futexes;
 pub mod seccomp;

@@ -6,7 +6,7 @@
 //! or on the source if the migration is aborted.
 
 use checkpoint_model::clocks::Clocks;
-use checkpoint_model::image::PosixTimer;
+use checkpoint_model::image::{LiveProcess, PosixTimer, TreeImage};
 use serde_bytes::ByteBuf;
 use sys::inject::{self, Region, SyscallBatch};
 use sys::libc;
@@ -70,6 +70,41 @@ pub(crate) fn take_expired(
         }
     }
     Ok(expired)
+}
+
+/// The timer as the main thread of its process must create it, with the TID of the process's own PID namespace.
+///
+/// A timer outlives the thread that it notifies, and the thread or process whose CPU time it measures, but can't be
+/// created without them. It then sends no signals.
+pub(crate) fn recreatable(timer: &PosixTimer, (process, live): (u32, &LiveProcess), tree: &TreeImage) -> PosixTimer {
+    /// A CPU clock is negative. Above these bits it has the complement of a PID or TID, or of 0 for its creator.
+    const KIND_BITS: i32 = 3;
+    const PER_THREAD: i32 = 4;
+    let own_number = |other: u32| tree.layout.namespaces.number_for(process, other);
+    let threads = live.threads.iter().map(|it| (it.thread, it.numbers.last().copied().unwrap_or(it.thread)));
+    // A main thread that has exited does so only after this.
+    let mut threads = threads.chain(own_number(process).map(|number| (process, number)));
+    let silent = PosixTimer { notify: libc::SIGEV_NONE, ..*timer };
+    let mut timer = *timer;
+    let notifies_thread = timer.notify == libc::SIGEV_THREAD_ID;
+    if notifies_thread {
+        let Some((_, number)) = threads.clone().find(|(thread, _)| *thread == timer.thread) else {
+            return PosixTimer { clock: if timer.clock < 0 { libc::CLOCK_MONOTONIC } else { timer.clock }, ..silent };
+        };
+        timer.thread = number;
+    }
+    let Ok(owner) = u32::try_from(!(timer.clock >> KIND_BITS)) else { return timer };
+    let exists = match (timer.clock & PER_THREAD != 0, owner) {
+        (true, 0) if notifies_thread => {
+            // Linux doesn't show the creator. Profilers have each thread notify itself.
+            timer.clock = !timer.thread.cast_signed() << KIND_BITS | timer.clock & ((1 << KIND_BITS) - 1);
+            true
+        }
+        (_, 0) => true,
+        (true, _) => threads.any(|(_, number)| number == owner),
+        (false, _) => tree.processes.iter().any(|other| own_number(other.process) == Some(owner)),
+    };
+    if exists { timer } else { PosixTimer { clock: libc::CLOCK_MONOTONIC, ..silent } }
 }
 
 /// Appends the syscalls that rearm timers which were dumped when the job's clocks read `then`.

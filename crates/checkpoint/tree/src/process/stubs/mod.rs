@@ -97,6 +97,8 @@ pub(crate) struct Stubs {
     nested: Namespaces,
     /// The nested PID namespaces created so far, by their inodes on the source.
     pid_namespaces: HashMap<u64, OwnedFd>,
+    /// Each [`ProcessLayout::parent_thread`] that isn't empty, by PID and parent.
+    parent_threads: HashMap<(u32, u32), Vec<u32>>,
 }
 
 fn step(process: u32, what: &'static str) -> impl Fn(io::Error) -> Error {
@@ -117,6 +119,7 @@ impl Stubs {
             stubs: BTreeMap::new(),
             nested: Namespaces::default(),
             pid_namespaces: HashMap::new(),
+            parent_threads: HashMap::new(),
         })
     }
 
@@ -130,6 +133,12 @@ impl Stubs {
         if self.nested != *nested {
             self.nested = nested.clone();
         }
+    }
+
+    /// Sets the threads that fork later stubs.
+    pub fn expect_parent_threads(&mut self, processes: &[ProcessLayout]) {
+        let forked = processes.iter().filter(|next| !next.parent_thread.is_empty());
+        self.parent_threads = forked.map(|next| ((next.process, next.parent), next.parent_thread.clone())).collect();
     }
 
     /// Opens a PID namespace by its inode on the source; 0 is the job's.
@@ -409,8 +418,10 @@ impl Stubs {
         }
         let flags = if is_new { u64::from(libc::CLONE_NEWPID.unsigned_abs()) } else { 0 };
         let numbers: Vec<u32> = std::iter::once(process).chain(levels.iter().map(|level| level.number)).collect();
-        let child =
-            self.clone_from(creator, CloneArguments { exit_signal, flags, ..CloneArguments::default() }, &numbers);
+        // Only the main thread has entered an existing namespace.
+        let thread = if wanted == current || is_new { self.parent_thread(process, creator)? } else { creator };
+        let arguments = CloneArguments { exit_signal, flags, ..CloneArguments::default() };
+        let child = self.clone_from((creator, thread), arguments, &numbers);
         if wanted != current && !is_new {
             let namespace = self.pid_namespace(current).map_err(failed)?;
             self.join(creator, namespace.as_fd(), libc::CLONE_NEWPID, "leaving a PID namespace")?;
@@ -423,7 +434,32 @@ impl Stubs {
         Ok(child)
     }
 
-    fn clone_from(&mut self, creator: u32, arguments: CloneArguments, numbers: &[u32]) -> Result<Stopped> {
+    /// The TID of the thread of `creator` that has to fork a process. It is created if necessary.
+    fn parent_thread(&mut self, process: u32, creator: u32) -> Result<u32> {
+        let (Some(numbers @ [thread, ..]), Some(stub)) =
+            (self.parent_threads.get(&(process, creator)).map(Vec::as_slice), self.stubs.get_mut(&creator))
+        else {
+            return Ok(creator);
+        };
+        if stub.early_threads.contains(*thread) {
+            // It has dropped the privileges for choosing a PID.
+            stub.end_threads(|other| other != *thread)?;
+        }
+        if !stub.threads.contains_key(thread)
+            && let Err(error) = stub.make_threads(&[numbers.to_vec()], &self.inside.pids)
+        {
+            // The stub of a process that has exited may still have the TID.
+            tracing::debug!(process, thread, %error, "failed to create the thread that forked a process");
+        }
+        Ok(*thread)
+    }
+
+    fn clone_from(
+        &mut self,
+        (creator, thread): (u32, u32),
+        arguments: CloneArguments,
+        numbers: &[u32],
+    ) -> Result<Stopped> {
         let process = numbers.first().copied().unwrap_or_default();
         // A pre-created thread may have exited on the source, and its TID may have been reused for this process.
         if let Some(stub) = self.stubs.values_mut().find(|stub| stub.threads.contains_key(&process)) {
@@ -432,7 +468,7 @@ impl Stubs {
         let region = self.region_of(creator)?;
         let thread = match (&mut self.init, creator) {
             (Some((init, _)), INIT) => init,
-            _ => &mut self.get(creator)?.leader,
+            _ => self.get(creator)?.thread(thread),
         };
         let mut batch = SyscallBatch::new();
         clone(&mut batch, arguments, numbers);

@@ -47,8 +47,29 @@ impl Stub {
 
     /// Injects syscalls into one of its threads.
     pub fn run_on(&mut self, thread: u32, batch: &SyscallBatch, what: &'static str) -> Result<Results> {
-        let stopped = self.threads.get_mut(&thread).unwrap_or(&mut self.leader);
-        batch.run(stopped, self.region).map_err(|error| Error::process(self.process, what, error))
+        let region = self.region;
+        batch.run(self.thread(thread), region).map_err(|error| Error::process(self.process, what, error))
+    }
+
+    /// The thread with this TID, or else the main thread.
+    pub(super) fn thread(&mut self, thread: u32) -> &mut Stopped {
+        self.threads.get_mut(&thread).unwrap_or(&mut self.leader)
+    }
+
+    /// Puts it into a group-stop, of which its parent is notified.
+    pub fn stop(&mut self) -> io::Result<()> {
+        let mut threads: Vec<_> = std::iter::once(&mut self.leader).chain(self.threads.values_mut()).collect();
+        threads.iter_mut().try_for_each(|thread| thread.settle())?;
+        sys::process::kill(self.pid, libc::SIGSTOP)?;
+        threads.iter_mut().try_for_each(|thread| thread.enter_group_stop())
+    }
+
+    /// Stops and continues it, which leaves its parent a notification for `WCONTINUED`.
+    pub fn stop_and_continue(&mut self) -> io::Result<()> {
+        self.stop()?;
+        sys::process::kill(self.pid, libc::SIGCONT)?;
+        // The process itself sends the SIGCHLD, when it next runs.
+        self.leader.settle()
     }
 
     /// Creates a userfaultfd for its memory.

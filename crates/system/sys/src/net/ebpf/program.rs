@@ -176,8 +176,16 @@ impl Program {
 
     /// Starts an iterator, and returns its output. Iterators over tasks visit only `process`, unless that is 0.
     pub(crate) fn iterate(&self, process: i32) -> io::Result<File> {
-        // `union bpf_iter_link_info`
-        let selection = [0, process, 0, 0];
+        self.iterate_over([0, process, 0, 0])
+    }
+
+    /// Starts an iterator that visits one thread.
+    pub(crate) fn iterate_thread(&self, thread: crate::Pid) -> io::Result<File> {
+        self.iterate_over([thread.as_raw(), 0, 0, 0])
+    }
+
+    /// `selection` is a `union bpf_iter_link_info`.
+    fn iterate_over(&self, selection: [i32; 4]) -> io::Result<File> {
         let link = [number(&self.0).into(), BPF_TRACE_ITER as u64, address(&selection), size_of_val(&selection) as u64];
         // SAFETY: the kernel reads the selection.
         let link = unsafe { create(BPF_LINK_CREATE, link) }?;

@@ -1,0 +1,45 @@
+//! Checks that the target can grant the resource limits that a job relies on.
+//!
+//! Without `CAP_SYS_RESOURCE`, a node can't exceed its own hard limits. A higher hard limit is then lowered, because
+//! most programs only inherit it, but a higher soft limit prevents the migration.
+
+use checkpoint_model::job::TrackedProcess;
+use checkpoint_sandbox::view::SandboxView;
+use sys::Pid;
+use sys::proc::{Proc, Task};
+
+use crate::preflight::mismatch::Mismatch;
+
+/// By resource. The kernel derives the two without a name from a machine's memory, so they differ between any two nodes.
+#[rustfmt::skip]
+const NAMES: [&str; 16] = [
+    "CPU", "FSIZE", "DATA", "STACK", "CORE", "RSS", "", "NOFILE", "MEMLOCK", "AS", "LOCKS", "", "MSGQUEUE", "NICE",
+    "RTPRIO", "RTTIME",
+];
+/// The usual `fs.nr_open`. A higher `RLIMIT_NOFILE` stands for no limit.
+const DESCRIPTORS_MAX: u64 = 1 << 20;
+const CAP_SYS_RESOURCE: u32 = 24;
+
+/// The highest soft limit of each resource in these processes.
+pub(crate) fn needed(inside: &SandboxView, processes: &[TrackedProcess]) -> Vec<u64> {
+    let mut highest = vec![0; NAMES.len()];
+    for limits in processes.iter().filter_map(|next| inside.proc.limits(next.process).ok()) {
+        highest.iter_mut().zip(limits).for_each(|(highest, (soft, _))| *highest = soft.max(*highest));
+    }
+    highest
+}
+
+/// The [`needed`] limits that a descendant of `ancestor` can't get.
+pub(crate) fn mismatches(needed: &[u64], ancestor: Pid) -> Vec<Mismatch> {
+    let proc = Proc::own();
+    let own = proc.status(Task::Process(std::process::id()));
+    if own.is_ok_and(|status| status.effective >> CAP_SYS_RESOURCE & 1 == 1) {
+        return Vec::new();
+    }
+    let exceeded = |((name, &needed), (_, allowed)): ((&str, &u64), (u64, u64))| {
+        let needed = if name == "NOFILE" { needed.min(DESCRIPTORS_MAX) } else { needed };
+        (needed > allowed && !name.is_empty()).then(|| Mismatch::ResourceLimit { name: name.into(), needed, allowed })
+    };
+    let limits = proc.limits(ancestor.as_raw().cast_unsigned()).unwrap_or_default();
+    NAMES.into_iter().zip(needed).zip(limits).filter_map(exceeded).collect()
+}
