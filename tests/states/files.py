@@ -6,6 +6,7 @@ import mmap
 import os
 import random
 import resource
+import select
 import signal
 import socket
 import struct
@@ -497,6 +498,57 @@ def dnotify():
     print(got)
     write("new")
     print(until(lambda: got, 1))
+
+
+@state
+def dnotify_of_several_kinds():
+    # A real-time signal carries the fd. The directory also has an inotify watch, and a child that has made no request.
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN])
+    signals = libc.signalfd(-1, struct.pack("Q", 1 << signal.SIGRTMIN - 1) + bytes(120), os.O_NONBLOCK)
+    os.mkdir("watched")
+    write("watched/old")
+    libc.inotify_add_watch(libc.inotify_init(), b"watched", 0x400)
+    names = {}
+    for name in ("ACCESS", "MODIFY", "CREATE", "DELETE", "RENAME", "ATTRIB"):
+        for repeats in (0, fcntl.DN_MULTISHOT):
+            file = os.open("watched", os.O_RDONLY)
+            fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGRTMIN)
+            fcntl.fcntl(file, fcntl.F_NOTIFY, getattr(fcntl, "DN_" + name) | repeats)
+            names[file] = name.lower() if repeats else name
+    fork(pause_for_ever)
+
+    def told():
+        records = attempt(os.read, signals, 128 * 100)
+        starts = range(0, len(records), 128) if isinstance(records, bytes) else []
+        return sorted(names[struct.unpack_from("i", records, start + 20)[0]] for start in starts)
+    os.chmod("watched/old", 0o600)
+    print(told())
+    yield
+    print(told())
+    for _ in range(2):
+        write("watched/new")
+        os.chmod("watched/new", 0o600)
+        os.rename("watched/new", "watched/newer")
+        with open("watched/newer") as file:
+            file.read(1)
+        os.unlink("watched/newer")
+        print(told())
+
+
+@state
+def pressure_triggers():
+    with open("/proc/self/cgroup") as file:
+        group = file.read().splitlines()[-1].split(":")[2]
+    paths = ["/proc/pressure/memory", f"/sys/fs/cgroup{group}/memory.pressure", f"/sys/fs/cgroup/unified{group}/memory.pressure"]
+    files = [os.open(path, os.O_RDWR) for path in paths if os.path.exists(path) for _ in range(2)]
+    for file in files[::2]:
+        os.write(file, b"full 1900000 2000000\0")
+    yield
+    for file in files:
+        poll = select.poll()
+        poll.register(file, select.POLLPRI)
+        # Without a trigger, a file is always ready. A new one may fire once, and a file has at most one.
+        print(all(poll.poll(0) for _ in range(3)), attempt(os.write, file, b"some 1000000 2000000\0"))
 
 
 @state

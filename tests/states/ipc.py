@@ -272,6 +272,18 @@ def posix_queue_with_notification():
 
 
 @state
+def value_of_a_queue_notification():
+    own = queue()
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    print(call(MQ_NOTIFY, own, struct.pack("qii", 0x1122334455667788, signal.SIGUSR1, 0) + bytes(48)))
+    yield
+    send(own, b"x")
+    information = ctypes.create_string_buffer(128)
+    libc.sigwaitinfo(struct.pack("Q", 1 << signal.SIGUSR1 - 1) + bytes(120), information)
+    print(hex(struct.unpack_from("q", information, 24)[0]))
+
+
+@state
 def posix_queue_in_an_epoll():
     import select
     own = queue()

@@ -624,3 +624,62 @@ def thread_with_a_network_of_its_own():
 def thread_with_mounts_of_its_own():
     is_apart = lambda: os.readlink("/proc/thread-self/ns/mnt") != os.readlink("/proc/self/ns/mnt")
     yield from in_a_thread(lambda: libc.unshare(0x20000), is_apart)
+
+
+def sysctls_in(kinds):
+    changes = {"net/core/somaxconn": "77", "net/ipv4/conf/lo/arp_ignore": "1", "kernel/msgmax": "999", "fs/mqueue/msg_max": "7"}
+
+    def prepare():
+        if kinds & USER:
+            os.setresgid(8, 8, 8)
+            os.setresuid(8, 8, 8)
+            # PR_SET_DUMPABLE, without which the maps belong to root.
+            libc.prctl(4, 1)
+        libc.unshare(kinds)
+        if kinds & USER:
+            write("/proc/self/uid_map", b"0 8 1")
+        for path, value in changes.items():
+            with open("/proc/sys/" + path, "w") as file:
+                file.write(value)
+
+    def look():
+        return [subprocess.getoutput(f"cat /proc/sys/{path}") for path in changes]
+    ask = asked(prepare, look)
+    yield
+    print(ask(), look())
+
+
+@state
+def sysctls_of_its_own_namespaces():
+    yield from sysctls_in(NET | IPC)
+
+
+@state
+def sysctls_in_a_user_namespace():
+    yield from sysctls_in(USER | NET | IPC)
+
+
+def named_network(has_process):
+    libc.unshare(MOUNT)
+    mount("none", "/", flags=PRIVATE)
+    mount("tmpfs", "/run", "tmpfs")
+    subprocess.run("ip netns add blue && ip -n blue link set lo up && ip -n blue address add 10.7.7.7/32 dev lo", shell=True, check=True)
+    subprocess.run(["ip", "netns", "attach", "jobs", str(os.getpid())], check=True)
+    if has_process:
+        member = subprocess.Popen(["ip", "netns", "exec", "blue", "sh", "-c", "echo; exec sleep 1000"], stdout=subprocess.PIPE)
+        member.stdout.readline()
+    yield
+    for name in ("blue", "jobs"):
+        print("10.7.7.7" in subprocess.getoutput(f"ip -n {name} address"))
+    print(os.stat("/run/netns/jobs").st_ino == os.stat("/proc/self/ns/net").st_ino)
+    print(subprocess.getoutput("ip netns delete blue; ip netns list"))
+
+
+@state
+def named_network_with_a_process():
+    yield from named_network(has_process=True)
+
+
+@state
+def named_network_without_a_process():
+    yield from named_network(has_process=False)

@@ -408,3 +408,78 @@ def datagrams_to_several_addresses_of_a_shared_port():
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM).sendto(address.encode(), (address, 4711))
     yield
     print([[attempt(end.recv, 99, socket.MSG_DONTWAIT) for _ in range(2)] for end in ends])
+
+
+@state
+def write_only_options_of_ipv6():
+    IPV6_MTU = 24
+    server, client, astray = datagram("::1"), datagram("::"), datagram("::")
+    client.setsockopt(socket.IPPROTO_IPV6, IPV6_MTU, 1300)
+    client.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_DONTFRAG, 1)
+    # No interface has this index.
+    astray.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, bytes(16) + struct.pack("i", 999))
+    yield
+    print([attempt(client.sendto, bytes(length), server.getsockname()) for length in (1252, 1253)])
+    print(attempt(astray.sendto, b"x", ("ff02::1", 9)) in ("ENODEV", "ENETUNREACH"))
+
+
+@state
+def empty_datagram_that_was_peeked_at():
+    SO_PEEK_OFF = 42
+    server, client = datagram(), datagram()
+    for message in (b"one", b"", b"three"):
+        client.sendto(message, server.getsockname())
+    server.setsockopt(socket.SOL_SOCKET, SO_PEEK_OFF, 3)
+    print(server.recv(100, socket.MSG_PEEK))
+    yield
+    print([server.recv(100) for _ in range(3)])
+
+
+@state
+def traffic_control():
+    tc = lambda *words: subprocess.run(["/usr/sbin/tc", "qdisc", *words], check=True, capture_output=True).stdout
+    tc("add", "dev", "lo", "root", "pfifo")
+    yield
+    print(b"pfifo" in tc("show", "dev", "lo"))
+
+
+def workers(count=4):
+    """Binds a SO_REUSEPORT group, in the reverse order of its fds."""
+    group = [socket.socket(*UDP) for _ in range(count)][::-1]
+    for own in group:
+        own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        own.bind(("", 4433))
+    return group
+
+
+def receiver(group, message):
+    """Sends a message from a new port, and returns the index of the socket that receives it."""
+    with datagram() as client:
+        client.sendto(message, ("127.0.0.1", 4433))
+    own = select.select(group, [], [], 5)[0][0]
+    own.recv(100)
+    return group.index(own)
+
+
+@state
+def reuseport_group_with_queued_datagrams():
+    group, clients = workers(), [datagram() for _ in range(100)]
+    for client in clients:
+        client.sendto(b"x", ("127.0.0.1", 4433))
+    first = [own.recvfrom(1, socket.MSG_PEEK) for own in group]
+    yield
+    print([own.recvfrom(1, socket.MSG_PEEK) for own in group] == first)
+    print(sum(attempt(own.recv, 1, socket.MSG_DONTWAIT) == b"x" for own in group for _ in clients))
+    print(sorted({receiver(group, b"x") for _ in range(200)}))
+
+
+@state
+def reuseport_program():
+    SO_ATTACH_REUSEPORT_CBPF = 51
+    group = workers()
+    # The first byte selects the socket, as a QUIC connection ID does: `ldb [0]`, `ret a`.
+    code = ctypes.create_string_buffer(struct.pack("HBBIHBBI", 0x30, 0, 0, 0, 0x16, 0, 0, 0))
+    group[0].setsockopt(socket.SOL_SOCKET, SO_ATTACH_REUSEPORT_CBPF, struct.pack("HP", 2, ctypes.addressof(code)))
+    datagram().sendto(b"\2queued", ("127.0.0.1", 4433))
+    yield
+    print(attempt(group[2].recv, 100, socket.MSG_DONTWAIT), [receiver(group, bytes([index])) for index in (3, 1, 0, 2) * 3])

@@ -504,6 +504,14 @@ def keyring():
 
 
 @state
+def keyring_without_keys():
+    # As after pam_keyinit: a new session keyring that links to the user's.
+    print(call(250, 1, None) != -1, call(250, 8, -4, -3))
+    yield
+    print(isinstance(call(248, b"user", b"name", b"secret", 6, -3), int))
+
+
+@state
 def family_of_which_some_are_stopped():
     def generation(left):
         if left:

@@ -495,6 +495,137 @@ def urgent_byte():
     print(attempt(other.recv, 1, socket.MSG_OOB), attempt(other.recv, 100), attempt(other.recv, 100, socket.MSG_DONTWAIT))
 
 
+def drain(own):
+    """Reads a stream to its present end: whether each read starts at an urgent mark, its data, and its number of fds."""
+    SIOCATMARK = 0x8905
+    own.setblocking(False)
+    while True:
+        is_at_mark = fcntl.ioctl(own, SIOCATMARK, bytes(4)) != bytes(4)
+        read = attempt(socket.recv_fds, own, 100, 5)
+        if isinstance(read, str) or not read[0]:
+            return
+        yield is_at_mark, read[0], len(read[1])
+
+
+@state
+def urgent_bytes_in_every_position():
+    # `!` is sent as urgent, `?` receives the urgent byte, `-` receives one byte, and `f` carries an fd.
+    pairs = {}
+    for steps in ("!", "!ab", "ab!", "ab!cd", "ab!?cd", "!?ab", "a!?b!?c!d", "a!b!c", "abc-!d", "f!f", "af!?bf"):
+        for is_inline in (False, True):
+            one, other = pairs[steps, is_inline] = socket.socketpair()
+            for step in steps:
+                if step in "?-":
+                    other.recv(1, socket.MSG_OOB if step == "?" else 0)
+                elif step == "f":
+                    socket.send_fds(one, [b"f"], [0])
+                else:
+                    one.send(step.encode(), socket.MSG_OOB if step == "!" else 0)
+            other.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, is_inline)
+    yield
+    for case, (_, other) in pairs.items():
+        print(case, select.select([], [], [other], 0)[2] != [], list(drain(other)))
+
+
+@state
+def urgent_byte_waiting_to_be_accepted():
+    server, peer = listener(), client()
+    peer.send(b"ab")
+    peer.send(b"!", socket.MSG_OOB)
+    peer.send(b"cd")
+    yield
+    accepted, _ = server.accept()
+    print(attempt(accepted.recv, 1, socket.MSG_OOB), list(drain(accepted)))
+
+
+@state
+def empty_message_that_was_peeked_at():
+    SO_PEEK_OFF = 42
+    one, other = socket.socketpair(type=DATAGRAM)
+    for message in (b"one", b"", b"three"):
+        one.send(message)
+    other.setsockopt(socket.SOL_SOCKET, SO_PEEK_OFF, 3)
+    print(other.recv(100, socket.MSG_PEEK))
+    yield
+    print([other.recv(100) for _ in range(3)])
+
+
+def peer_of(end):
+    return struct.unpack("iII", end.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+
+
+def peers(is_pending):
+    """Connects children of different users to a path and to an abstract name, and prints whom each end sees later."""
+    os.chmod(".", 0o777)
+    names = [os.path.abspath("socket"), "\0abstract"]
+    servers = [listener(name) for name in names]
+    os.chmod("socket", 0o777)
+    parent, (ready, done), (cue, release) = os.getpid(), os.pipe(), os.pipe()
+
+    def child(user):
+        os.setresgid(user, user, user)
+        os.setresuid(user, user, user)
+        ends = [client(name) for name in names * 2]
+        os.write(done, b"x")
+        os.read(cue, 1)
+        for end in ends:
+            end.send(repr((peer_of(end)[0] == parent, os.getcwd() == os.path.dirname(names[0]))).encode())
+        pause_for_ever()
+
+    children = []
+    for user in (0, 8):
+        children.append(fork(child, user))
+        os.read(ready, 1)
+    accept = lambda: [server.accept()[0] for server in servers for _ in range(4)]
+    accepted = [] if is_pending else accept()
+    yield
+    os.write(release, b"xx")
+    for end in accepted or accept():
+        process, user, group = peer_of(end)
+        print(process in children and children.index(process), user, group, end.recv(100))
+    print([peer_of(client(name))[0] == parent for name in names])
+
+
+@state
+def peers_of_named_connections():
+    yield from peers(is_pending=False)
+
+
+@state
+def peers_waiting_to_be_accepted():
+    yield from peers(is_pending=True)
+
+
+@state
+def peer_that_has_closed_its_end():
+    one, other = socket.socketpair()
+    one.close()
+    yield
+    print(peer_of(other)[0] == os.getpid())
+
+
+@state
+def both_ends_named():
+    server = listener("\0server")
+    peer = socket.socket(socket.AF_UNIX)
+    peer.bind("\0client")
+    peer.connect("\0server")
+    accepted, _ = server.accept()
+    yield
+    print([(end.getsockname(), end.getpeername(), peer_of(end)[0] == os.getpid()) for end in (peer, accepted)])
+
+
+@state
+def named_client_that_has_gone_before_it_is_accepted():
+    server = listener()
+    for name in ("\0gone", "gone"):
+        with socket.socket(socket.AF_UNIX) as peer:
+            peer.bind(name)
+            peer.connect("socket")
+    yield
+    print([server.accept()[1] for _ in range(2)])
+
+
 @state
 def options():
     one, other = socket.socketpair()

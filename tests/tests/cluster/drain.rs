@@ -92,7 +92,8 @@ fn home_routed_sockets_are_moved_and_obstacles_are_reported() {
 fn the_notes_of_a_migration_are_shown() {
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "watcher", &[]);
-    job.run("fcntl.fcntl(os.open('/usr', os.O_RDONLY), fcntl.F_NOTIFY, fcntl.DN_RENAME)");
+    job.run("sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(2)]");
+    job.run("for one in sockets: one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1), one.bind(('', 4433))");
     let (_, notes) = streams(&fixture, "B", &["drain", "A"], 0);
-    assert!(notes.lines().any(|line| line.contains("note: watcher: ") && line.contains("F_NOTIFY")), "{notes}");
+    assert!(notes.lines().any(|line| line.contains("note: watcher: ") && line.contains("UDP port 4433")), "{notes}");
 }

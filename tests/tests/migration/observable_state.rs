@@ -114,31 +114,91 @@ fn an_mlock_during_a_migration_is_kept(fixture: &Fixture) {
 }
 
 const LOST_STATE: &str = "
-libc, long = ctypes.CDLL(None), ctypes.c_long
-assert os.system('/usr/sbin/tc qdisc add dev lo root pfifo') == 0
-fcntl.fcntl(os.open('/usr', os.O_RDONLY), fcntl.F_NOTIFY, fcntl.DN_RENAME)
 sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(2)]
-for one in sockets: one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1), one.bind(('', 4433))
-udp6, unix = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM), socket.socketpair()
-udp6.setsockopt(socket.IPPROTO_IPV6, 24, 1280), udp6.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, bytes(20))
-for pause_s in 0, 2: libc.sleep(pause_s), unix[0].getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-raw = socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_ICMP)";
+for one in sockets: one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1), one.bind(('', 4433))";
 
 fn state_that_is_lost_causes_a_warning(fixture: &Fixture) {
     let mut job = Python::start(fixture, "A", "job", &[]);
-    let warnings = [
-        "qdisc ",
-        "/usr (F_NOTIFY)",
-        "UDP port 4433",
-        "IPV6_MTU",
-        "IPV6_PKTINFO",
-        "SO_PEERCRED",
-        "raw, packet or ping",
-    ];
+    let warnings = ["UDP port 4433"];
     let plain = expect(fixture, "A", &["move", "job", "B"], 0);
     assert!(warnings.iter().all(|warning| !plain.contains(warning)), "{plain}");
     job.run(LOST_STATE);
     assert_says(&expect(fixture, "A", &["move", "job", "A"], 0), &warnings);
+}
+
+const KEPT_STATE: &str = "
+fcntl.fcntl(os.open('/usr', os.O_RDONLY), fcntl.F_NOTIFY, fcntl.DN_RENAME)
+udp6, raw = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM), socket.socket(type=socket.SOCK_RAW, proto=socket.IPPROTO_ICMP)
+udp6.setsockopt(socket.IPPROTO_IPV6, 24, 1280)";
+
+const QUEUED_REQUEST: &str = "
+server, waiting = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
+server.bind(b'\\0backend'), server.listen(), waiting.connect(b'\\0backend'), waiting.send(b'request')";
+
+fn kept_state_causes_no_warning(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
+    job.run(KEPT_STATE);
+    for target in ["B", "A"] {
+        let said = expect(fixture, "A", &["move", "job", target], 0);
+        assert!(["F_NOTIFY", "IPV6_MTU", "raw"].iter().all(|warning| !said.contains(warning)), "{said}");
+    }
+}
+
+/// Counts how often a sleeping thread has been stopped.
+const BYSTANDER: &str = "
+import threading
+bystander = threading.Thread(target=threading.Event().wait, daemon=True)
+bystander.start()
+def switches(): return int(open(f'/proc/self/task/{bystander.native_id}/status').read().split('voluntary_ctxt_switches:')[1].split()[0])";
+
+fn a_queued_unix_request_does_not_repeat_the_freeze(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
+    job.run(BYSTANDER);
+    let [without, with] = [("plain", "pass"), ("queued", QUEUED_REQUEST)].map(|(name, preparation)| {
+        job.run(preparation);
+        job.run("before = switches()");
+        expect(fixture, "A", &["checkpoint", "job", "-o", &fixture.path(name), "--leave-running"], 0);
+        job.run("switches() - before").parse::<u32>().expect("a count")
+    });
+    assert!(with < without + 10, "{with} context switches with the request, {without} without");
+    for target in ["B", "A"] {
+        expect(fixture, "A", &["move", "job", target], 0);
+    }
+    assert_eq!(job.run("server.accept()[0].recv(9)"), "b'request'");
+}
+
+/// A thread counts in a sysctl that the pause doesn't normally read, and fails if that falls behind.
+const CHANGING_SYSCTL: &str = "
+import threading
+path, stop, lost = '/proc/sys/net/ipv4/conf/lo/tag', threading.Event(), []
+def count():
+    for number in range(1, 1 << 30):
+        with open(path, 'w') as file: file.write(str(number))
+        is_last = stop.wait(0.005)
+        with open(path) as file: lost.extend([number] * (int(file.read()) != number))
+        if is_last: return
+counter = threading.Thread(target=count)
+counter.start()";
+
+fn a_sysctl_that_changes_during_a_migration_is_kept(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
+    job.run(CHANGING_SYSCTL);
+    for target in ["B", "A", "B"] {
+        let said = expect(fixture, "A", &["move", "job", target], 0);
+        assert!(!said.contains("was lost"), "{said}");
+    }
+    assert_eq!(job.run("stop.set(); counter.join(); lost"), "[]");
+}
+
+fn tc_rules_prevent_a_migration_until_the_remedy_is_applied(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
+    for (qdisc, target) in [("lo root pfifo", "B"), ("eth0 clsact", "A")] {
+        assert_eq!(job.run(&format!("os.system('/usr/sbin/tc qdisc add dev {qdisc}')")), "0");
+        let refusal = expect(fixture, "A", &["move", "job", target], 3);
+        let remedy = refusal.lines().find_map(|line| line.split_once("run on the job's node: "));
+        fixture.sh("A", remedy.unwrap_or_else(|| panic!("{refusal}")).1);
+        expect(fixture, "A", &["move", "job", target], 0);
+    }
 }
 
 fn private_keys_prevent_a_migration_and_others_cause_a_warning(fixture: &Fixture) {
@@ -148,7 +208,11 @@ fn private_keys_prevent_a_migration_and_others_cause_a_warning(fixture: &Fixture
     job.run("for keyring in -2, -3: assert libc.syscall(248, b'user', b'name', b'x', 1, keyring) > 0");
     assert_says(&expect(fixture, "A", &["move", "job", "B"], 3), &["process or thread keyring"]);
     job.run("libc.syscall(250, 7, -2)  # KEYCTL_CLEAR");
-    assert_says(&expect(fixture, "A", &["move", "job", "B"], 0), &["kernel keys of user 54321"]);
+    assert_says(&expect(fixture, "A", &["move", "job", "B"], 3), &["session keyring"]);
+    job.run("libc.syscall(250, 7, -3); key = libc.syscall(248, b'user', b'name', b'x', 1, -4)");
+    let said = expect(fixture, "A", &["move", "job", "B"], 0);
+    job.run("libc.syscall(250, 7, -4)");
+    assert_says(&said, &["kernel keys of user 54321"]);
 }
 
 fn legacy_firewall_rules_prevent_a_migration_until_the_remedy_is_applied(fixture: &Fixture) {
@@ -190,6 +254,10 @@ fn state_is_kept_refused_or_reported() {
         pages_that_are_marked_during_a_migration_are_wiped_at_a_fork,
         an_mlock_during_a_migration_is_kept,
         state_that_is_lost_causes_a_warning,
+        kept_state_causes_no_warning,
+        a_queued_unix_request_does_not_repeat_the_freeze,
+        a_sysctl_that_changes_during_a_migration_is_kept,
+        tc_rules_prevent_a_migration_until_the_remedy_is_applied,
         private_keys_prevent_a_migration_and_others_cause_a_warning,
         legacy_firewall_rules_prevent_a_migration_until_the_remedy_is_applied,
         ipsec_policies_prevent_a_migration,

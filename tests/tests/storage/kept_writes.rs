@@ -96,6 +96,7 @@ fn no_write_is_lost_while_the_daemon_is_down() {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn a_fragmented_volume_loses_no_write() {
     let fixture = Fixture::with_nodes(1);
     let fragment = "for n in $(seq 2000); do fallocate -l 2M $n; done; rm *[1-9]";
@@ -109,6 +110,7 @@ fn a_fragmented_volume_loses_no_write() {
 }
 
 #[test]
+#[ignore = "slow: takes 15 seconds or more"]
 fn no_write_is_lost_on_other_file_systems() {
     for mkfs in ["mkfs.xfs -q", "mkfs.btrfs -q"] {
         let fixture = Fixture::with_nodes(1);

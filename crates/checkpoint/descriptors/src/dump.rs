@@ -27,7 +27,7 @@ use crate::in_flight::{self, Queues};
 use crate::incremental::Incremental;
 use crate::job::{Job, Process, SyscallInjector};
 use crate::kinds::unix::outside_peers::NodeConnections;
-use crate::kinds::{self, DumpContext, DumpError, ScanContext, index32, locks};
+use crate::kinds::{self, DumpContext, DumpError, ScanContext, dnotify, index32, locks};
 use crate::scan::{self, ListedTable, Scan, ScannedFd, ScannedFile, is_gone};
 
 fn blocker(seen: &ScannedFile, cause: Cause) -> Blocker {
@@ -42,6 +42,10 @@ fn scan_running(job: &Job<'_>) -> Result<Scan> {
 
 /// Finds the fds that prevent a migration. The job keeps running; fds that it closes during the scan are skipped.
 pub fn blockers(job: &Job<'_>, external: &dyn External, connections: &NodeConnections) -> Result<Vec<Blocker>> {
+    // Loading takes too long for the pause. The handlers report the files that they can't dump without it.
+    if let Err(error) = sys::file_internals::load() {
+        tracing::info!(%error, "can't read the kernel's structures of open files");
+    }
     let mut scan = scan_running(job)?;
     // An fd that leaves a socket's queue during the scan has been received by a process.
     let has_more_in_flight = in_flight::follow_running(&mut scan, external).unwrap_or(true);
@@ -54,7 +58,7 @@ pub fn blockers(job: &Job<'_>, external: &dyn External, connections: &NodeConnec
             continue;
         }
         let of_kind = || kinds::handler(seen, &view).obstacle(seen, &view);
-        match locks::obstacle(seen).and_then(|cause| cause.map_or_else(of_kind, |cause| Ok(Some(cause)))) {
+        match obstacle_of_any_kind(seen).and_then(|cause| cause.map_or_else(of_kind, |cause| Ok(Some(cause)))) {
             Ok(Some(cause)) => reasons.push(blocker(seen, cause)),
             Ok(None) => {}
             Err(error) if is_gone(&error) => {}
@@ -63,6 +67,10 @@ pub fn blockers(job: &Job<'_>, external: &dyn External, connections: &NodeConnec
     }
     reasons.extend(foreign_terminals(&view)?);
     Ok(reasons)
+}
+
+fn obstacle_of_any_kind(seen: &ScannedFile) -> io::Result<Option<Cause>> {
+    Ok(locks::obstacle(seen)?.or(dnotify::obstacle(seen)?))
 }
 
 /// Finds processes whose controlling terminal has its master outside the job.
@@ -156,6 +164,11 @@ pub fn dump(
                 Err(DumpError::System(error)) => return Err(failure(seen, error)),
             },
         };
+        if let Kind::Epoll { .. } = kind {
+            // A kernel without the ioctl has no such parameters.
+            let parameters = seen.file().and_then(|epoll| fd::events::busy_polling(epoll.as_fd())).unwrap_or(0);
+            dump.image.busy_polling.extend((parameters != 0).then_some((index32(index), parameters)));
+        }
         let flags = reopen_flags(flags.get(index).copied().unwrap_or_default());
         // External sockets are too numerous to fetch each.
         let is_plain = key.is_some() && flags & libc::O_ASYNC == 0 && unowned.get(index) == Some(&true);
@@ -173,6 +186,8 @@ pub fn dump(
         return Err(Error::Blocked(reasons));
     }
     let mut image = dump.image;
+    image.directory_notifications =
+        dnotify::dump(&scan, &files).map_err(|error| Error::system("reading the job's F_NOTIFY requests", error))?;
     image.files = files;
     image.tables = tables(&scan);
     if let Some(verifier) = verifier {
@@ -212,7 +227,7 @@ fn outline(job: &Job<'_>, external: &dyn External, full: &FrozenScan) -> Result<
 }
 
 fn dump_file(seen: &ScannedFile, index: usize, dump: &mut DumpContext<'_>) -> std::result::Result<Kind, DumpError> {
-    match locks::obstacle(seen)? {
+    match obstacle_of_any_kind(seen)? {
         Some(cause) => Err(DumpError::Blocked(cause)),
         None => kinds::handler(seen, dump.view).dump(seen, index, dump),
     }

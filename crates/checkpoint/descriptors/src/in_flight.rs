@@ -16,6 +16,7 @@ use sys::socket::{self, Peeked};
 use sys::{Pid, libc};
 
 use crate::scan::{Scan, ScannedFile};
+use crate::unix_queue::{self, Queued};
 
 /// A message queued on a Unix socket.
 #[derive(Debug)]
@@ -23,6 +24,7 @@ pub(crate) struct Message {
     pub peeked: Peeked,
     /// The attached fds, as indexes into [`Scan::files`].
     pub files: Vec<usize>,
+    pub is_urgent: bool,
 }
 
 /// The queues of Unix sockets, by index of [`Scan::files`].
@@ -37,12 +39,12 @@ pub(crate) fn follow(scan: &mut Scan, flags: &mut Vec<i32>, external: &dyn Exter
     while index < scan.files.len() {
         let process = scan.files[index].process;
         let mut messages = Vec::new();
-        for (peeked, descriptors) in queue(&scan.files[index], external)? {
+        for Queued { peeked, descriptors, is_urgent } in queue(&scan.files[index], external)? {
             let files = descriptors
                 .into_iter()
                 .map(|descriptor| add(scan, flags, process, descriptor))
                 .collect::<io::Result<Vec<_>>>()?;
-            messages.push(Message { peeked, files });
+            messages.push(Message { peeked, files, is_urgent });
         }
         if !messages.is_empty() {
             queues.insert(index, messages);
@@ -52,11 +54,11 @@ pub(crate) fn follow(scan: &mut Scan, flags: &mut Vec<i32>, external: &dyn Exter
     Ok(queues)
 }
 
-fn queue(seen: &ScannedFile, external: &dyn External) -> io::Result<Vec<(Peeked, Vec<OwnedFd>)>> {
+fn queue(seen: &ScannedFile, external: &dyn External) -> io::Result<Vec<Queued>> {
     match own_unix_socket(seen, external)? {
         Some(socket) => {
             let kind = socket::int_option(socket.as_fd(), libc::SOL_SOCKET, libc::SO_TYPE)?;
-            socket::peek_messages(socket.as_fd(), kind == libc::SOCK_STREAM)
+            unix_queue::peek(socket.as_fd(), kind)
         }
         None => Ok(Vec::new()),
     }

@@ -5,9 +5,9 @@
 //! | `scan`, `fd_query` | listing the fds, and finding those that share an open file description |
 //! | `kinds` | one handler for each kind of file: obstacles, dump and restore |
 //! | `epoll_info` | reading epoll fdinfo in parallel during the pause |
-//! | `in_flight` | fds in flight over Unix sockets |
+//! | `unix_queue`, `in_flight` | the queues of Unix sockets, and the fds in flight over them |
 //! | `held_paths` | the paths that a restore requires |
-//! | `pending_accept`, `unaccepted` | connections that a Unix server hasn't accepted |
+//! | `unaccepted` | connections that a Unix server hasn't accepted |
 //! | `dump` | running the handlers |
 //! | `preview` | predicting the external sockets before the freeze |
 //! | `baseline`, `incremental` | omitting the unchanged external sockets from the image |
@@ -37,7 +37,6 @@ mod in_flight;
 mod incremental;
 pub mod job;
 pub mod kinds;
-pub mod pending_accept;
 pub mod preview;
 pub mod readiness;
 mod restore;
@@ -45,6 +44,7 @@ mod scan;
 mod socket_options;
 mod stub_pair;
 pub mod unaccepted;
+mod unix_queue;
 
 pub use epoll_info::EpollInfo;
 pub use fd_query::table_size;

@@ -5,25 +5,31 @@
 //! and replaces each client's socket with the new one, at the same fds and in the same epoll instances.
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use checkpoint_model::error::{Error, Result};
-use checkpoint_model::image::descriptors::{EpollWatch, Kind, Slot, TreeDescriptors, Unaccepted, UnixImage, UnixState};
+use checkpoint_model::image::descriptors::{
+    EpollWatch, Kind, PeerCredentials, Slot, TreeDescriptors, Unaccepted, UnixImage, UnixState,
+};
 use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::Cause;
 use checkpoint_sandbox::enter;
 use rustc_hash::{FxHashMap, FxHashSet};
+use serde_bytes::ByteBuf;
 use sys::fd::events::epoll_event_bytes;
 use sys::inject::SyscallBatch;
-use sys::proc::Proc;
-use sys::{Pid, fd, libc, socket};
+use sys::proc::{Proc, Task};
+use sys::{Pid, fd, helper_thread, libc, socket};
 
 use crate::in_flight::Message;
 use crate::job::{Job, Process, SyscallInjector};
 use crate::kinds::sockets::{set_options, shut};
-use crate::kinds::unix::restore::{as_user, large_send_buffer, send};
+use crate::kinds::unix::callers::{as_user, user};
+use crate::kinds::unix::restore::{large_send_buffer, name_closed, send};
+use crate::kinds::unix::scratch::Roots;
 use crate::kinds::unix::{self, scratch};
 use crate::restore::hand_over;
+use crate::unix_queue::{self, Queued};
 
 /// The connections that the dump has accepted from a frozen job's listeners.
 #[derive(Debug, Default)]
@@ -109,12 +115,17 @@ impl Taken {
         injector: &mut dyn SyscallInjector,
     ) -> io::Result<()> {
         let image = &self.image.sockets[listener.index];
-        let socket = enter::enter_kinds(listener.pid, libc::CLONE_NEWNET, || listener.connect(image, connection.user))?;
+        let create = || socket::socket(libc::AF_UNIX, image.kind | libc::SOCK_NONBLOCK, 0);
+        let socket = enter::visit(listener.pid, libc::CLONE_NEWNET, create)?;
+        self.enqueue(listener, socket.as_fd(), connection.credentials(), injector)?;
         large_send_buffer(socket.as_fd())?;
         let pid_of =
             |number| self.processes.iter().find(|known| known.process == number).map(|known| known.pid.as_raw());
         connection.queue.iter().try_for_each(|message| send(socket.as_fd(), message, &pid_of, &[]))?;
-        let Some(index) = connection.client else { return Ok(()) };
+        let Some(index) = connection.client else {
+            let name = |name: &ByteBuf| name_closed(&Roots::default(), socket.as_fd(), name);
+            return connection.closed_name.as_ref().map_or(Ok(()), name);
+        };
         let client = &self.image.sockets[index as usize];
         shut(socket.as_fd(), client.shutdown)?;
         set_options(socket.as_fd(), &client.options)?;
@@ -124,6 +135,50 @@ impl Taken {
         }
         // Bind last, because the old socket had the name until now.
         client.name.as_ref().map_or(Ok(()), |name| scratch::name(socket.as_fd(), &name.address))
+    }
+
+    /// Connects a new socket to a listener, in the name of `client`.
+    fn enqueue(
+        &self,
+        listener: &Listener,
+        socket: BorrowedFd<'_>,
+        client: Option<PeerCredentials>,
+        injector: &mut dyn SyscallInjector,
+    ) -> io::Result<()> {
+        let (image, own) = (&self.image.sockets[listener.index], listener.socket.as_fd());
+        let name = socket::local_address(own)?;
+        // The socket file may have been renamed or unlinked, so connect through its fd.
+        let file = (name.get(2) != Some(&0)).then(|| socket::bound_file(own)).transpose()?;
+        let connect = Call::Connect { socket, file: file.as_ref().map(AsFd::as_fd), name: &name };
+        match (self.call(client, connect, injector), &image.state) {
+            // Clients outside the job have filled the backlog, or it was lowered while these connections were pending.
+            (Err(error), UnixState::Listening { backlog, .. }) if error.kind() == io::ErrorKind::WouldBlock => {
+                let (server, listen) = (image.peer_credentials, |backlog| Call::Listen { socket: own, backlog });
+                self.call(server, listen(i32::MAX), injector)?;
+                self.call(client, connect, injector).and(self.call(server, listen(backlog.cast_signed()), injector))
+            }
+            (connected, _) => connected,
+        }
+    }
+
+    /// Makes a call from which `SO_PEERCRED` gets these credentials. The PID is lost if its process has changed its
+    /// user, or isn't permitted to make the call.
+    fn call(
+        &self,
+        peer: Option<PeerCredentials>,
+        call: Call<'_>,
+        injector: &mut dyn SyscallInjector,
+    ) -> io::Result<()> {
+        let is_peer = |known: &&Process| {
+            let status = || Proc::own().status(Task::Process(known.pid.as_raw().unsigned_abs()));
+            peer.is_some_and(|(uid, gid, process)| {
+                process == Some(known.process) && status().is_ok_and(|now| (now.uids[1], now.gids[1]) == (uid, gid))
+            })
+        };
+        if self.processes.iter().find(is_peer).is_some_and(|process| call.inject(*process, injector).is_ok()) {
+            return Ok(());
+        }
+        helper_thread::run("unix peer", || as_user(user(peer), || call.make()))
     }
 }
 
@@ -135,41 +190,75 @@ impl Listener {
                 return Err(io::Error::other("a process outside the job also accepts on the listener"));
             }
             let accepted = socket::accept(self.socket.as_fd())?;
-            let (_, uid, gid) = socket::peer_credentials(accepted.as_fd())?;
-            let sent = socket::peek_queue(accepted.as_fd(), image.kind == libc::SOCK_STREAM)?;
-            let sent = sent.into_iter().map(|peeked| Message { peeked, files: Vec::new() });
+            let (pid, uid, gid) = socket::peer_credentials(accepted.as_fd())?;
+            let sent = unix_queue::peek(accepted.as_fd(), image.kind)?.into_iter();
+            let sent = sent.map(|Queued { peeked, is_urgent, .. }| Message { peeked, files: Vec::new(), is_urgent });
+            // An unnamed socket's address has only the family.
+            let name = socket::peer_address(accepted.as_fd()).ok().filter(|name| client.is_none() && name.len() > 2);
             self.connections.push(Unaccepted {
                 client,
                 user: Some((uid, gid)),
                 queue: unix::queue(sent.collect(), job),
+                process: job.job_pid_of_host(Pid::from_raw(pid)),
+                closed_name: name.map(ByteBuf::from),
             });
         }
         Ok(())
     }
+}
 
-    /// Connects a new client. Must run in the listener's network namespace.
-    fn connect(&self, image: &UnixImage, user: Option<(u32, u32)>) -> io::Result<OwnedFd> {
-        let mut address = socket::local_address(self.socket.as_fd())?;
-        // The socket file may have been renamed or unlinked, so connect through its fd.
-        let file = (address.get(2) != Some(&0)).then(|| socket::bound_file(self.socket.as_fd())).transpose()?;
-        if let Some(file) = &file {
-            address.truncate(2);
-            address.extend(format!("/proc/self/fd/{}", file.as_raw_fd()).bytes());
-        }
-        let client = socket::socket(libc::AF_UNIX, image.kind | libc::SOCK_NONBLOCK, 0)?;
-        let connect = || as_user(user, || socket::connect(client.as_fd(), &address));
-        match (connect(), &image.state) {
-            // Clients outside the job have filled the backlog, or it was lowered while these connections were pending.
-            (Err(error), UnixState::Listening { backlog, .. }) if error.kind() == io::ErrorKind::WouldBlock => {
-                let server = image.peer_credentials.map(|(uid, gid, _)| (uid, gid));
-                let listen = |backlog| as_user(server, || socket::listen(self.socket.as_fd(), backlog));
-                listen(i32::MAX)?;
-                connect().and(listen(backlog.cast_signed()))?;
+/// A call whose caller `SO_PEERCRED` reports.
+#[derive(Clone, Copy)]
+enum Call<'a> {
+    Listen {
+        socket: BorrowedFd<'a>,
+        backlog: i32,
+    },
+    /// Connects to the socket file, or without one to the abstract name.
+    Connect {
+        socket: BorrowedFd<'a>,
+        file: Option<BorrowedFd<'a>>,
+        name: &'a [u8],
+    },
+}
+
+impl Call<'_> {
+    fn make(self) -> io::Result<()> {
+        match self {
+            Call::Listen { socket, backlog } => socket::listen(socket, backlog),
+            Call::Connect { socket, file, name } => {
+                socket::connect(socket, &address(file.map(|file| file.as_raw_fd()), name))
             }
-            (connected, _) => connected?,
         }
-        Ok(client)
     }
+
+    /// Has a process of the job make the call.
+    fn inject(self, Process { process, pid }: Process, injector: &mut dyn SyscallInjector) -> io::Result<()> {
+        let mut closing = SyscallBatch::new();
+        let mut hand = |fd| {
+            let number = hand_over(process, pid, fd, injector)?;
+            closing.require(libc::SYS_close, &[number.into()]);
+            io::Result::Ok(number)
+        };
+        let mut batch = SyscallBatch::new();
+        let prepared = match self {
+            Call::Listen { socket, backlog } => {
+                hand(socket).map(|socket| batch.require(libc::SYS_listen, &[socket.into(), backlog.into()]))
+            }
+            Call::Connect { socket, file, name } => hand(socket).and_then(|socket| {
+                let address = address(file.map(hand).transpose()?, name);
+                let place = batch.data(&address);
+                Ok(batch.require(libc::SYS_connect, &[socket.into(), place.into(), address.len().into()]))
+            }),
+        };
+        let made = prepared.and_then(|_| injector.run(process, &batch));
+        injector.run(process, &closing).and(made).map(drop)
+    }
+}
+
+/// The address of a socket file that the caller has open at this fd, or else `name`.
+fn address(file: Option<RawFd>, name: &[u8]) -> Vec<u8> {
+    file.map_or_else(|| name.to_vec(), |file| socket::unix::address(format!("/proc/self/fd/{file}").as_bytes()))
 }
 
 impl Holder {

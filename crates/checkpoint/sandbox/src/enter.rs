@@ -22,11 +22,12 @@ pub fn enter<T: Send>(init: Pid, work: impl FnOnce() -> io::Result<T> + Send) ->
     enter_kinds(init, libc::CLONE_NEWNS | libc::CLONE_NEWNET, work)
 }
 
-/// Like [`enter`], in a thread that may be started already.
+/// Like [`enter`], in a thread that may be started already. The calling thread runs `meanwhile`.
 pub fn enter_with<T: Send + 'static>(
     thread: helper_thread::Spare,
     init: Pid,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    meanwhile: impl FnOnce(),
 ) -> io::Result<T> {
     let init = sys::process::pidfd_open(init)?;
     let result = thread.call(move || {
@@ -34,6 +35,7 @@ pub fn enter_with<T: Send + 'static>(
         namespaces::enter_namespaces(init.as_fd(), libc::CLONE_NEWNS | libc::CLONE_NEWNET)?;
         work()
     })?;
+    meanwhile();
     result.recv().map_err(|_| io::Error::other("the thread in the job's namespaces panicked"))?
 }
 

@@ -272,7 +272,7 @@ mod tests {
             file(7, b"/\xff", Role::Written, 0),
         ];
         let settings =
-            OfferedSettings { sysctls: vec![("kernel/sem".into(), ByteBuf::from("1"))], network: Vec::new() };
+            OfferedSettings { sysctls: vec![("kernel/sem".into(), ByteBuf::from("1"))], ..OfferedSettings::default() };
         Offer { files, settings, boot_id: Some("boot".into()), stopped_ns: Some(12), ..Offer::default() }
     }
 

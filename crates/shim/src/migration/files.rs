@@ -41,7 +41,9 @@ pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
     survey.has_network_rules = survey.needs_gateway || !network.rules.is_empty();
     survey.has_exec = job.stdio.execs().has_clients();
     survey.process_warnings = tree.warnings()?;
-    survey.process_warnings.extend(job.plane.observations().lost_options.iter().map(ToString::to_string));
+    if sys::file_internals::load().is_err() {
+        survey.process_warnings.extend(job.plane.observations().lost_options.iter().map(ToString::to_string));
+    }
     survey.obstacles =
         tree.blockers(&job.externals())?.iter().map(obstacles::of_blocker).chain(job.plane.obstacle()).collect();
     survey.obstacles.extend(job.shared.containers.lock().inode_ranges.obstacle(&job.shared.file.spec.name));

@@ -42,6 +42,12 @@ impl Field {
         self.bits.div_ceil(8) as usize
     }
 
+    /// The member's position relative to its first byte, and the number of bytes that it touches.
+    pub fn alone(self) -> (Field, usize) {
+        let first_bit = self.first_bit % 8;
+        (Field { first_bit, bits: self.bits }, (first_bit + self.bits).div_ceil(8) as usize)
+    }
+
     /// The value of a member of up to 64 bits in a copy of the structure; 0 if it lies beyond the copy's end.
     pub fn read(self, structure: &[u8]) -> u64 {
         let rest = structure.get(self.offset()..).unwrap_or_default();

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`fd`] | file descriptors, pipes, epoll and other event descriptors, terminals |
 //! | [`fd_tables`] | reading a stopped process's descriptors and epoll watches with eBPF |
+//! | [`file_internals`] | reading the state of open files that no system call returns, with eBPF |
 //! | [`fs`] | inodes, extents, leases, loop devices |
 //! | [`socket`] | socket calls and options, Unix sockets, sock_diag |
 //! | [`proc`], `mountinfo` | parsers for /proc |
@@ -20,6 +21,7 @@
 
 pub mod fd;
 pub mod fd_tables;
+pub mod file_internals;
 pub mod fs;
 pub mod heap;
 pub mod helper_thread;

@@ -29,17 +29,20 @@ fn each_is_kept_or_refused() {
 }
 
 #[test]
-fn a_move_warns_about_a_sysctl_that_the_target_rejects() {
+fn a_sysctl_that_the_target_rejects_prevents_a_migration() {
     let fixture = Fixture::new();
     let mut job = start(&fixture, USER);
+    job.run("default = open('/proc/sys/kernel/msgmax').read()");
     job.run("sysctl('../kernel/msgmax', '999'); sysctl('ipv4/ip_unprivileged_port_start', '9')");
     job.run("sysctl('ipv4/ip_local_port_range', '200 300')");
     fixture.sh("B", "mount --bind -o ro /proc/sys/kernel /proc/sys/kernel");
     for command in ["move job B --dry-run", "move job B"] {
-        let said = refused(&fixture, command, 0);
+        let said = refused(&fixture, command, 3);
         assert_says(&said, &["node B rejects the job's sysctl kernel.msgmax=999"]);
         assert_eq!(said.matches("rejects").count(), 1, "{said}");
     }
+    job.run("sysctl('../kernel/msgmax', default)");
+    migd(&fixture, "move job B");
     assert_eq!(job.run("open('/proc/sys/net/ipv4/ip_local_port_range').read().split()"), "['200', '300']");
 }
 
@@ -117,7 +120,10 @@ fn sysctls(fixture: &Fixture) {
         assert_eq!(job.run(list).lines().zip(before.lines()).find(|(now, then)| now != then), None);
     }
     job.run("ctypes.CDLL(None).unshare(0x40000000); sysctl('core/somaxconn', '77')");
-    assert_says(&refused(fixture, "move job B --dry-run", 0), &["net.core.somaxconn returns to its default"]);
+    for node in ["B", "A"] {
+        migd(fixture, &format!("move job {node}"));
+        assert_eq!(job.run("int(open('/proc/sys/net/core/somaxconn').read())"), "77");
+    }
     job.run("os.system('ip link set lo up'); held = pair()");
     assert_refused(fixture, KERNEL, "its own network namespace");
 }

@@ -103,6 +103,7 @@ impl Handler for HardLinked {
             is_made_for_the_move,
             is_at_end: false,
             in_own_group: None,
+            pressure_trigger: None,
         }))
     }
 }

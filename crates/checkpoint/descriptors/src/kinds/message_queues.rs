@@ -2,8 +2,6 @@
 //!
 //! Each IPC namespace has its own mqueue file system. Messages can't be peeked, so the dump receives them and
 //! immediately sends them again.
-//!
-//! Not preserved: the `sigev_value` of mq_notify(3), which the kernel doesn't expose.
 
 use std::ffi::{CString, OsStr};
 use std::io;
@@ -16,10 +14,10 @@ use checkpoint_model::obstacles::cause::Cause;
 use checkpoint_sandbox::enter::enter_kinds;
 use serde_bytes::ByteBuf;
 use sys::ipc::mqueue::{self, Attributes};
-use sys::{Pid, fd, libc};
+use sys::{Pid, fd, file_internals, libc};
 
 use super::unlinked::DELETED;
-use super::{DumpContext, DumpError, Handler, ScanContext, index32, paths};
+use super::{DumpContext, DumpError, Handler, ScanContext, index32, paths, unreadable};
 use crate::job::{Job, SyscallInjector};
 use crate::scan::ScannedFile;
 
@@ -45,7 +43,8 @@ impl Handler for Queue {
             Some(_) if mqueue::attributes(queue)?.waiting > 0 => {
                 Some(Cause::QueueNotificationPending { name: seen.display_name() })
             }
-            _ => None,
+            Some(_) => file_internals::queue_notification_value(queue).err().map(unreadable("an mq_notify value")),
+            None => None,
         })
     }
 
@@ -130,8 +129,14 @@ fn read(queue: BorrowedFd<'_>, name: &[u8], removed: bool, job: &Job<'_>) -> io:
     let status = fd::status(queue)?;
     let notification = mqueue::notification(queue)?.and_then(|(how, signal, process)| {
         let process = job.job_pid_of_host(Pid::from_raw(process))?;
-        Some(QueueNotification { process, how, signal })
+        Some(file_internals::queue_notification_value(queue).map(|value| QueueNotification {
+            process,
+            how,
+            signal,
+            value,
+        }))
     });
+    let notification = notification.transpose()?;
     let mut messages = Vec::new();
     // Sending to an empty queue would consume the notification, so don't drain a queue that has one (see `obstacle`).
     if waiting > 0 && notification.is_none() {
@@ -203,11 +208,12 @@ pub(crate) fn notify(
     injector: &mut dyn SyscallInjector,
 ) -> io::Result<()> {
     for (index, image) in (0u32..).zip(images) {
-        let Some(QueueNotification { process, how, signal }) = image.notification else { continue };
+        let Some(QueueNotification { process, how, signal, value }) = image.notification else { continue };
         let Some(number) = job_pid_of_host(process, index) else { continue };
         let mut batch = sys::inject::SyscallBatch::new();
         // struct sigevent: value, signal, notify.
         let mut event = [0; 64];
+        event[..8].copy_from_slice(&value.to_ne_bytes());
         event[8..12].copy_from_slice(&signal.to_ne_bytes());
         event[12..16].copy_from_slice(&how.to_ne_bytes());
         let event = batch.data(&event);

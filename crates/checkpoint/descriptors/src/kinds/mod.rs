@@ -7,6 +7,7 @@
 mod corked;
 mod datagrams;
 pub(crate) mod directories;
+pub(crate) mod dnotify;
 pub(crate) mod epoll;
 pub(crate) mod events;
 pub(crate) mod hard_linked;
@@ -19,7 +20,9 @@ pub(crate) mod packet_ring;
 pub(crate) mod paths;
 pub(crate) mod pidfd;
 pub(crate) mod pipes;
+mod pressure;
 mod raw_peer;
+mod reuseport;
 pub(crate) mod sockets;
 mod stale_proc;
 pub(crate) mod terminals;
@@ -60,6 +63,11 @@ impl From<io::Error> for DumpError {
     fn from(error: io::Error) -> DumpError {
         DumpError::System(error)
     }
+}
+
+/// Converts an error of [`sys::file_internals`] about this state.
+fn unreadable(state: &'static str) -> impl Fn(io::Error) -> Cause {
+    move |error| Cause::KernelStateUnreadable { state, error: error.to_string() }
 }
 
 /// Checks and dumps one kind of open file.

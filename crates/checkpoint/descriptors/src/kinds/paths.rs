@@ -20,7 +20,7 @@ use sys::fd::{self, Status};
 use sys::libc;
 use sys::proc::Proc;
 
-use super::{DumpContext, DumpError, Handler, ScanContext, directories, locks};
+use super::{DumpContext, DumpError, Handler, ScanContext, directories, locks, pressure};
 use crate::scan::ScannedFile;
 
 /// An O_PATH descriptor.
@@ -51,6 +51,7 @@ impl Handler for PathOnly {
             locks: Vec::new(),
             is_made_for_the_move: false,
             in_own_group: in_own_group(seen, dump.view),
+            pressure_trigger: None,
         }))
     }
 }
@@ -139,6 +140,9 @@ fn obstacle(seen: &ScannedFile, view: &ScanContext<'_>) -> io::Result<Option<Cau
         libc::S_IFREG | libc::S_IFDIR | libc::S_IFCHR => {}
         _ => return Ok(Some(Cause::UnsupportedDescriptor { kind: seen.display_name() })),
     }
+    if let Err(cause) = pressure::trigger(seen)? {
+        return Ok(Some(cause));
+    }
     if is_generated(seen)? || path_if_of_init(seen, view).is_some() {
         return Ok(None);
     }
@@ -191,6 +195,7 @@ impl Handler for Path {
             locks: locks::locks(info).own,
             is_made_for_the_move: false,
             in_own_group: in_own_group(seen, dump.view),
+            pressure_trigger: pressure::trigger(seen)?.map_err(DumpError::Blocked)?,
         }))
     }
 }
@@ -252,6 +257,9 @@ pub(crate) fn open(image: &PathImage, flags: i32) -> io::Result<OwnedFd> {
     };
     if let Some(differs) = differs {
         return Err(io::Error::other(format!("{} {differs}", path.to_string_lossy())));
+    }
+    if let Some(trigger) = &image.pressure_trigger {
+        pressure::set(fd.as_fd(), trigger)?;
     }
     if image.is_at_end {
         directories::seek_to_end(fd.as_fd(), image.offset)?;

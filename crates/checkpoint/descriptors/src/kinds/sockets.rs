@@ -14,9 +14,11 @@ use checkpoint_model::obstacles::cause::Cause;
 use serde_bytes::ByteBuf;
 use sys::socket::unix::Half;
 use sys::socket::{self, interfaces};
-use sys::{Pid, fd, libc};
+use sys::{Pid, fd, file_internals, libc};
 
-use super::{DumpContext, DumpError, Handler, ScanContext, corked, datagrams, multicast, packet_ring, raw_peer};
+use super::{
+    DumpContext, DumpError, Handler, ScanContext, corked, datagrams, multicast, packet_ring, raw_peer, reuseport,
+};
 use crate::scan::ScannedFile;
 use crate::socket_options::{is_filter, is_filter_lock, is_last, packet};
 
@@ -31,6 +33,15 @@ fn domain(seen: &ScannedFile) -> io::Result<i32> {
 
 fn kind(seen: &ScannedFile) -> io::Result<i32> {
     socket::int_option(seen.file()?.as_fd(), libc::SOL_SOCKET, libc::SO_TYPE)
+}
+
+/// Whether a UDP socket has a datagram that the dump would miss.
+fn has_hidden_datagram(seen: &ScannedFile, domain: i32) -> io::Result<bool> {
+    let fd = seen.file()?.as_fd();
+    Ok(matches!(domain, libc::AF_INET | libc::AF_INET6)
+        && kind(seen)? == libc::SOCK_DGRAM
+        && socket::int_option(fd, libc::SOL_SOCKET, libc::SO_PROTOCOL)? == libc::IPPROTO_UDP
+        && file_internals::has_hidden_message(fd, true).unwrap_or(false))
 }
 
 /// Checks that a socket of this family and type can be recreated.
@@ -73,7 +84,11 @@ impl Handler for Native {
         match classify(domain, kind(seen)?) {
             Ok(()) if socket::filter(seen.file()?.as_fd()).is_err() => Ok(Some(Cause::EbpfSocketFilter)),
             Ok(()) if domain == libc::AF_PACKET => Ok(None),
-            Ok(()) => corked::obstacle(seen.file()?.as_fd()),
+            Ok(()) if has_hidden_datagram(seen, domain)? => Ok(Some(Cause::EmptyMessageUnread)),
+            Ok(()) => {
+                let fd = seen.file()?.as_fd();
+                reuseport::member(fd).map_or_else(|cause| Ok(Some(cause)), |_| corked::obstacle(fd))
+            }
             Err(cause) => Ok(Some(cause)),
         }
     }
@@ -84,6 +99,9 @@ impl Handler for Native {
         let fd = seen.file()?.as_fd();
         if domain == libc::AF_NETLINK && fd::readiness(fd, libc::POLLIN)? & libc::POLLIN != 0 {
             return Err(DumpError::Blocked(Cause::NetlinkResponseUnread));
+        }
+        if has_hidden_datagram(seen, domain)? {
+            return Err(DumpError::Blocked(Cause::EmptyMessageUnread));
         }
         let local = socket::local_address(fd)?;
         let (network, member) = network(seen, dump.view)?;
@@ -109,7 +127,9 @@ impl Handler for Native {
             _ => socket::peer_address(fd).ok().filter(|peer| is_bound(domain, peer)),
         };
         let ring = packet_ring::find(seen, member, dump.view)?.map(|ring| packet_ring::dump(fd, ring)).transpose()?;
+        let group = reuseport::member(fd).map_err(DumpError::Blocked)?;
         Ok(Kind::Socket(SocketImage {
+            group: group.map(Box::new),
             domain,
             kind,
             protocol,
@@ -151,7 +171,9 @@ pub(crate) fn make(files: &[OpenFile], network: u64) -> io::Result<Vec<(usize, O
         }
     }
     // A SOCK_PACKET socket receives from the start, and must not see the packets that fill the rings of others.
-    images.sort_by_key(|(_, image)| image.kind == packet::SOCK_PACKET);
+    // A socket's index in its SO_REUSEPORT group is the order of binding.
+    images
+        .sort_by_key(|(_, image)| (image.kind == packet::SOCK_PACKET, image.group.as_ref().map(|member| member.index)));
     let unbound = images.into_iter().map(|(index, image)| Ok((index, image, make_unbound(image)?)));
     let unbound = unbound.collect::<io::Result<Vec<_>>>()?;
     let mut ports = HashSet::new();
@@ -215,7 +237,19 @@ fn finish(image: &SocketImage, fd: OwnedFd, shares_port: bool) -> io::Result<Own
     }
     multicast::join(fd.as_fd(), &image.memberships)?;
     // Fill the queue before connecting, because queued datagrams may come from other senders than the current peer.
-    datagrams::fill(fd.as_fd(), image.domain, &image.queue, shares_port)?;
+    match &image.group {
+        // Connecting to each sender would take a socket with a wildcard address out of its group.
+        Some(member) => {
+            if !image.queue.is_empty() {
+                reuseport::direct_to(fd.as_fd(), member.index)?;
+                datagrams::fill(fd.as_fd(), image.domain, &image.queue, false)?;
+            }
+            if !image.queue.is_empty() || member.program.is_some() {
+                reuseport::restore_program(fd.as_fd(), member)?;
+            }
+        }
+        None => datagrams::fill(fd.as_fd(), image.domain, &image.queue, shares_port)?,
+    }
     if let Some(remote) = &image.remote {
         socket::connect(fd.as_fd(), remote)?;
     }

@@ -31,7 +31,7 @@ use crate::job::{Job, Process, SyscallInjector};
 use crate::kinds::unix::loggers::Reconnected;
 use crate::kinds::unix::restore::Unfinished;
 use crate::kinds::unix::scratch::Scratches;
-use crate::kinds::{index32, inotify, locks, message_queues, unlinked, unnamed_files};
+use crate::kinds::{dnotify, index32, inotify, locks, message_queues, unlinked, unnamed_files};
 use crate::preview::Early;
 
 pub use self::channel::hand_over;
@@ -222,7 +222,9 @@ impl Restorer {
 
     /// Whether [`Restorer::finish`] has to inject syscalls.
     pub fn injects_after_commit(&self) -> bool {
-        self.image.queues.iter().any(|queue| queue.notification.is_some()) || !locks::held(&self.image).is_empty()
+        self.image.queues.iter().any(|queue| queue.notification.is_some())
+            || !self.image.directory_notifications.is_empty()
+            || !locks::held(&self.image).is_empty()
     }
 
     /// Like [`Restorer::finish`], but dropping the result without [`Scratches::keep`] releases the Unix socket paths.
@@ -243,6 +245,11 @@ impl Restorer {
             tracing::error!(%error, "can't restore an mq_notify registration");
         }
         self.queues.clear();
+        for request in &self.image.directory_notifications {
+            if let Err(error) = dnotify::restore(request, injector) {
+                tracing::error!(%error, "can't restore an F_NOTIFY request");
+            }
+        }
         let deadline = Instant::now() + LOCK_TIMEOUT;
         locks::held(&self.image).iter().try_for_each(|lock| lock.take(injector, deadline))?;
         Ok(scratches)

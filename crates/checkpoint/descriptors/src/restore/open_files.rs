@@ -8,11 +8,12 @@ use checkpoint_model::error::{Error, Result};
 use checkpoint_model::image::descriptors::{ContentImage, Kind, OpenFile, SignalTarget, TargetKind, TreeDescriptors};
 use checkpoint_sandbox::enter;
 use sys::fd::{self, Owner};
-use sys::inject::{Address, SyscallBatch};
+use sys::inject::SyscallBatch;
 use sys::{Pid, libc};
 
 use super::{Objects, Restorer};
 use crate::job::SyscallInjector;
+use crate::kinds::unix::callers::{Callers, as_effective};
 use crate::kinds::{
     events, inotify, message_queues, namespaces, packet_ring, paths, pipes, sockets, unix, unlinked, unnamed_files,
 };
@@ -36,8 +37,8 @@ pub(super) fn make(
     restorer.queues = message_queues::make(&restorer.image.queues, restorer.init)
         .map_err(|error| Error::system("creating the job's message queues", error))?;
     let loggers = std::mem::take(&mut restorer.loggers);
-    let inside =
-        make_inside(restorer, pairs, loggers).map_err(|error| Error::system("reopening the job's files", error))?;
+    let inside = make_inside(restorer, pairs, loggers, injector)
+        .map_err(|error| Error::system("reopening the job's files", error))?;
     let Inside { mut files, mut pipes, contents, sockets } = inside;
     restorer.scratches = sockets.scratches;
     restorer.unfinished_sockets = sockets.unfinished;
@@ -74,6 +75,12 @@ pub(super) fn make(
         }
         restorer.files[index] = Some(made);
     }
+    for (&index, &parameters) in &restorer.image.busy_polling {
+        // Only timing depends on it, and the target's kernel may lack it.
+        if let Err(error) = set_busy_polling(restorer, index, parameters) {
+            tracing::warn!(%error, "can't restore the busy polling of an epoll instance");
+        }
+    }
     for (image, made) in restorer.image.contents.iter().zip(&contents) {
         let Some(made) = made else { continue };
         if image.in_memory_image {
@@ -85,6 +92,14 @@ pub(super) fn make(
         }
     }
     Ok(())
+}
+
+fn set_busy_polling(restorer: &Restorer, index: u32, parameters: u64) -> io::Result<()> {
+    let kept =
+        restorer.kept_epolls.get(&index).and_then(|&(process, number)| Some((pid_of(restorer, process)?, number)));
+    let kept = kept.map(|(pid, number)| sys::process::fetch_descriptor(pid, number)).transpose()?;
+    let epoll = kept.as_ref().or_else(|| restorer.files.get(index as usize)?.as_ref());
+    fd::events::set_busy_polling(epoll.ok_or(io::ErrorKind::NotFound)?.as_fd(), parameters)
 }
 
 fn describe(file: &OpenFile, error: io::Error) -> Error {
@@ -119,8 +134,10 @@ fn make_inside(
     restorer: &mut Restorer,
     pairs: unix::restore::Pairs,
     loggers: unix::loggers::Reconnected,
+    injector: &mut dyn SyscallInjector,
 ) -> io::Result<Inside> {
     let processes = restorer.processes.clone();
+    let (callers, requests) = Callers::new(&processes);
     let in_networks = make_in_networks(restorer)?;
     let pid_of = move |process: u32| -> Option<i32> {
         processes.iter().find(|candidate| candidate.process == process).map(|candidate| candidate.pid.as_raw())
@@ -146,13 +163,14 @@ fn make_inside(
             (!image.in_memory_image).then(|| unnamed_files::make(image).map(unnamed_files::Restored::from)).transpose()
         };
         let contents = image.contents.iter().map(own).collect::<io::Result<Vec<_>>>()?;
-        let sockets = unix::restore::make(&image.sockets, &pid_of, pairs, loggers)?;
+        let sockets = unix::restore::make(&image.sockets, &pid_of, callers, pairs, loggers)?;
         Ok(Inside { files, pipes, contents, sockets })
     };
     // The thread takes the image and returns it.
     let (thread, image) = (std::mem::take(&mut restorer.spare), std::mem::take(&mut restorer.image));
     let inside;
-    (inside, restorer.image) = enter::enter_with(thread, restorer.init, move || Ok((make(&image), image)))?;
+    let work = move || Ok((make(&image), image));
+    (inside, restorer.image) = enter::enter_with(thread, restorer.init, work, || requests.serve(injector))?;
     inside
 }
 
@@ -190,8 +208,11 @@ fn make_pairs(restorer: &Restorer, injector: &mut dyn SyscallInjector) -> Result
         for (&process, (pid, rest)) in &mut wanted {
             let mut batch = SyscallBatch::new();
             let now = rest.drain(rest.len().saturating_sub(PAIRS_PER_BATCH)..);
-            let ends: Vec<_> =
-                now.map(|(index, kind, uid, gid)| (index, pair_as(&mut batch, kind, uid, gid))).collect();
+            let ends: Vec<_> = now
+                .map(|(index, kind, uid, gid)| {
+                    (index, as_effective(&mut batch, (uid, gid), |batch| stub_pair::pair(batch, kind)))
+                })
+                .collect();
             making.push((process, batch));
             places.push((process, *pid, ends));
         }
@@ -216,21 +237,6 @@ fn make_pairs(restorer: &Restorer, injector: &mut dyn SyscallInjector) -> Result
         injector.run_each(&closing, MAKING)?;
     }
     Ok(pairs)
-}
-
-/// Appends a socketpair(2) call, made as this user and group. Returns the address of its result.
-fn pair_as(batch: &mut SyscallBatch, kind: i32, uid: u32, gid: u32) -> Address {
-    let set = |batch: &mut SyscallBatch, call: i64, effective: u32| {
-        if (uid, gid) != (0, 0) {
-            batch.require(call, &[u32::MAX.into(), effective.into(), u32::MAX.into()]);
-        }
-    };
-    set(batch, libc::SYS_setresgid, gid);
-    set(batch, libc::SYS_setresuid, uid);
-    let ends = stub_pair::pair(batch, kind);
-    set(batch, libc::SYS_setresuid, 0);
-    set(batch, libc::SYS_setresgid, 0);
-    ends
 }
 
 /// Recreates a file that doesn't depend on a namespace.

@@ -7,6 +7,7 @@ use std::os::fd::BorrowedFd;
 
 use checkpoint_model::image::descriptors::SocketOption;
 use serde_bytes::ByteBuf;
+use sys::file_internals::{self, WriteOnlyOptions};
 use sys::{libc, socket};
 
 /// Integer options of any socket that can be read and set.
@@ -209,7 +210,20 @@ pub(crate) fn options(fd: BorrowedFd<'_>, domain: i32) -> Vec<SocketOption> {
         name: libc::SO_ATTACH_FILTER,
         value: ByteBuf::from(code),
     });
-    values.chain(filter).chain(lock).collect()
+    let write_only = (domain == libc::AF_INET6).then(|| write_only(fd)).into_iter().flatten();
+    values.chain(write_only).chain(filter).chain(lock).collect()
+}
+
+/// The IPv6 options that were set, and that getsockopt(2) doesn't return. They are lost if the kernel's structures
+/// can't be read.
+fn write_only(fd: BorrowedFd<'_>) -> impl Iterator<Item = SocketOption> {
+    let values = |WriteOnlyOptions { mtu, source, interface }| {
+        let information = [&source.octets()[..], &interface.to_ne_bytes()].concat();
+        [(libc::IPV6_MTU, mtu.to_ne_bytes().to_vec()), (libc::IPV6_PKTINFO, information)]
+    };
+    let values = file_internals::write_only_options(fd).into_iter().flat_map(values);
+    let option = |(name, value): (i32, Vec<u8>)| SocketOption { level: libc::IPPROTO_IPV6, name, value: value.into() };
+    values.map(option).filter(|option| !is_default(option))
 }
 
 /// Whether one of [`RARE`], or any option that is off by default, has its default value.

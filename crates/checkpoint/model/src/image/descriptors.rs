@@ -51,6 +51,23 @@ pub struct TreeDescriptors {
     /// Set in the checking mode, in which the target searches for lost wake-ups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub readiness: Option<UnannouncedReadiness>,
+    /// `F_NOTIFY` requests.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub directory_notifications: Vec<DirectoryNotification>,
+    /// The `struct epoll_params` of the epoll instances that busy poll, by index in `files`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub busy_polling: BTreeMap<u32, u64>,
+}
+
+/// A request for signals about changes in a directory (`F_NOTIFY`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DirectoryNotification {
+    /// The job PID of the process that has made it.
+    pub process: u32,
+    /// The directory's fd in that process.
+    pub number: RawFd,
+    /// DN_*.
+    pub flags: u32,
 }
 
 /// How an image relates to the *baseline*, the list of external sockets that was sent during pre-copy. Both lists hold
@@ -271,6 +288,9 @@ pub struct QueueNotification {
     pub how: i32,
     /// The signal.
     pub signal: i32,
+    /// `sigev_value`
+    #[serde(default)]
+    pub value: u64,
 }
 
 /// An end of a pseudo-terminal.
@@ -348,6 +368,9 @@ pub struct PathImage {
     /// Whether this is a directory that has been read to its end. The end offset depends on the file system.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_at_end: bool,
+    /// For a file of pressure stall information, the text that has set its trigger.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pressure_trigger: Option<String>,
 }
 
 /// The file type expected at a path.
@@ -599,6 +622,18 @@ pub struct SocketImage {
     /// The ring of a packet socket.
     #[serde(default)]
     pub ring: Option<Box<PacketRing>>,
+    /// The place of a bound UDP socket in its SO_REUSEPORT group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<Box<GroupMember>>,
+}
+
+/// A member of a SO_REUSEPORT group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupMember {
+    /// The number by which a program selects it.
+    pub index: u16,
+    /// The group's classic BPF program.
+    pub program: Option<ByteBuf>,
 }
 
 /// The ring through which a packet socket receives. Its slots are frames, or blocks with TPACKET_V3.
@@ -696,8 +731,8 @@ pub struct UnixImage {
     pub reset: bool,
     /// The receive queue.
     pub queue: Vec<UnixMessage>,
-    /// SO_PEERCRED: user, group, and the job PID if the peer is in the job.
-    pub peer_credentials: Option<(u32, u32, Option<u32>)>,
+    /// SO_PEERCRED. A listener reports the process that has called listen(2).
+    pub peer_credentials: Option<PeerCredentials>,
     /// Options.
     pub options: Vec<SocketOption>,
     /// A listener's unaccepted connections, oldest first. If they weren't dumped, [`UnixState::Listening`] lists the
@@ -705,6 +740,9 @@ pub struct UnixImage {
     #[serde(default)]
     pub unaccepted: Vec<Unaccepted>,
 }
+
+/// User, group, and the job PID if the process is in the job.
+pub type PeerCredentials = (u32, u32, Option<u32>);
 
 /// A connection to the node's syslog or journald. Its socket is [`UnixState::Orphaned`], unless the target has such a
 /// logger.
@@ -731,12 +769,23 @@ pub struct Unaccepted {
     pub user: Option<(u32, u32)>,
     /// The data that the client has sent.
     pub queue: Vec<UnixMessage>,
+    /// The job PID of the process that has connected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub process: Option<u32>,
+    /// The `struct sockaddr_un` of a client that was bound, and is closed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub closed_name: Option<ByteBuf>,
 }
 
 impl Unaccepted {
     /// A connection whose credentials and data haven't been read.
     pub fn of(client: Option<u32>) -> Unaccepted {
-        Unaccepted { client, user: None, queue: Vec::new() }
+        Unaccepted { client, user: None, queue: Vec::new(), process: None, closed_name: None }
+    }
+
+    /// The server's SO_PEERCRED.
+    pub fn credentials(&self) -> Option<PeerCredentials> {
+        self.user.map(|(uid, gid)| (uid, gid, self.process))
     }
 }
 
@@ -798,4 +847,7 @@ pub struct UnixMessage {
     /// The attached fds (SCM_RIGHTS), as indexes into [`TreeDescriptors::files`].
     #[serde(default)]
     pub files: Vec<u32>,
+    /// Whether this is an urgent byte (MSG_OOB). Without data, it is the mark of one that has been received.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_urgent: bool,
 }

@@ -141,6 +141,9 @@ pub struct OwnNamespace {
     pub kind: i32,
     /// Its state.
     pub content: NamespaceContent,
+    /// Its sysctls that differ from a new namespace's, by their path in `/proc/sys`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sysctls: Vec<(String, ByteBuf)>,
 }
 
 /// The state of an [`OwnNamespace`].

@@ -28,6 +28,22 @@ pub struct Namespaces {
     pub mounts: Vec<MountNamespace>,
     /// File systems that are mounted only in nested namespaces.
     pub file_systems: Vec<FileSystem>,
+    /// Namespace files that are mounted only in nested namespaces, in the order of their processes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<NamespaceName>,
+}
+
+/// A bind mount of a file of `/proc/PID/ns`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamespaceName {
+    /// A member of the mount namespace that has it.
+    pub process: u32,
+    /// Its mount point.
+    pub place: ByteBuf,
+    /// The file's name, such as `net`.
+    pub kind: String,
+    /// The named namespace.
+    pub inode: u64,
 }
 
 /// A process in nested namespaces, which may have exited.

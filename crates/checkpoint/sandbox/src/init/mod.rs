@@ -100,6 +100,12 @@ impl Channels {
 /// The launcher: creates the namespaces and starts PID 1 in them.
 fn launch(channels: &Channels) -> Result<(), Failure> {
     let setup: Setup = receive(&channels.requests).map_err(during("reading the setup"))?;
+    // The keys that the job adds can then be told from those of other jobs. The kernel may have no keyrings.
+    if let Err(error) = sys::process::keyrings::nest_session()
+        && error.kind() != io::ErrorKind::Unsupported
+    {
+        log(&format!("failed to create a session keyring: {error}"));
+    }
     let mut kinds = Namespaces::MOUNT | Namespaces::NETWORK | Namespaces::HOSTNAME | Namespaces::IPC | Namespaces::PID;
     if setup.clock_offsets.is_some() {
         kinds |= Namespaces::TIME;

@@ -3,7 +3,9 @@
 //! | module | content |
 //! | --- | --- |
 //! | `settings` | host names, sysctls, addresses and routes of a namespace |
-//! | `network` | detects network interfaces and firewall rules that the job added |
+//! | `sysctl_watch` | notices writes to sysctls |
+//! | `names` | bind mounts of namespace files |
+//! | `network` | detects network interfaces, firewall rules and tc rules that the job added |
 //! | `scan` | finds mount, PID and user namespaces and their obstacles on the source |
 //! | `restore` | recreates the namespaces on the target |
 //! | `mount_tree` | builds the mounts of one namespace |
@@ -12,8 +14,10 @@
 
 pub mod files;
 mod mount_tree;
+mod names;
 pub mod network;
 pub mod paths;
 pub mod restore;
 pub mod scan;
 pub mod settings;
+mod sysctl_watch;

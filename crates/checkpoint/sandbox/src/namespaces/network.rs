@@ -1,5 +1,5 @@
-//! Detects network interfaces, firewall rules and IPsec policies that a program added to a network namespace. They can't
-//! be migrated.
+//! Detects network interfaces, firewall rules, tc rules and IPsec policies that a program added to a network namespace.
+//! They can't be migrated.
 
 use std::io;
 
@@ -16,11 +16,19 @@ pub const JOB_INTERFACES: [&str; 2] = ["lo", "eth0"];
 
 /// Lists the obstacles in the network namespace of a process, ignoring the `given` interfaces.
 pub fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<Cause>> {
-    let (mut devices, tables, legacy, has_ipsec) = enter_kinds(pid, libc::CLONE_NEWNET, || {
+    let (mut devices, qdiscs, tables, legacy, has_ipsec) = enter_kinds(pid, libc::CLONE_NEWNET, || {
         // A kernel may have no nftables.
         let tables = Netfilter::open().and_then(|mut netfilter| netfilter.tables_in_effect()).unwrap_or_default();
-        Ok((Netlink::open()?.links()?, tables, iptables::tables_in_effect()?, has_ipsec_policies()?))
+        let mut netlink = Netlink::open()?;
+        // It may have no traffic control either.
+        let qdiscs = netlink.added_qdiscs().unwrap_or_default();
+        Ok((netlink.links()?, qdiscs, tables, iptables::tables_in_effect()?, has_ipsec_policies()?))
     })?;
+    let shaping = |(index, qdisc)| {
+        let device = devices.iter().find(|device| device.index == index && given.contains(&device.name.as_str()))?;
+        Some(Cause::TrafficControl { device: device.name.clone(), qdisc, host_pid: pid.as_raw() })
+    };
+    let shaping = Vec::from_iter(qdiscs.into_iter().filter_map(shaping));
     devices.retain(|device| !given.contains(&device.name.as_str()));
     if !devices.is_empty() {
         // Tunnel modules add a fallback interface to every namespace: sit0, tunl0, gre0.
@@ -38,5 +46,5 @@ pub fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<Cause>> {
         host_pid: pid.as_raw(),
     });
     let rules = tables.into_iter().map(table).chain(legacy).chain(has_ipsec.then_some(Cause::IpsecPolicy));
-    Ok(devices.into_iter().map(|link| device(link.name)).chain(rules).collect())
+    Ok(devices.into_iter().map(|link| device(link.name)).chain(shaping).chain(rules).collect())
 }

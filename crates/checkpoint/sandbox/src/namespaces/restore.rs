@@ -8,10 +8,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use checkpoint_model::image::namespaces::{FileSystem, Mount, MountNamespace, MountOrigin, Namespaces};
 use sys::namespaces::helper_process::{self, UserMaps};
 use sys::namespaces::mounts::{self, Propagation};
-use sys::{Pid, libc};
+use sys::{Pid, fd, libc};
 
 use super::mount_tree::{self, root};
-use super::scan::is_in_memory;
+use super::names::is_recreated;
+use super::scan::{is_in_memory, os};
 use crate::enter::enter_namespace;
 
 /// The namespaces and file systems created on the target, by their inodes and devices on the source.
@@ -188,4 +189,35 @@ impl CreatedNamespaces {
     pub fn system(&self, device: (u32, u32)) -> Option<BorrowedFd<'_>> {
         self.systems.get(&device).map(AsFd::as_fd)
     }
+}
+
+/// Mounts the names of namespaces. `files` are the UTS, IPC and network namespaces, by their inode on the source.
+pub fn mount_names(
+    found: &Namespaces,
+    created: &CreatedNamespaces,
+    files: &HashMap<u64, OwnedFd>,
+    init: Pid,
+) -> io::Result<()> {
+    for name in found.names.iter().filter(|name| is_recreated(name, found)) {
+        let Some(mounts) = found.member(name.process).and_then(|member| created.mounts(member.mounts)) else {
+            continue;
+        };
+        let namespace = match name.inode {
+            0 => File::open(format!("/proc/{init}/ns/{}", name.kind))?.into(),
+            inode => files.get(&inode).ok_or(io::ErrorKind::NotFound)?.try_clone()?,
+        };
+        let mount = mounts::copy(namespace.as_fd(), b"", false)?;
+        let place = name.place.strip_prefix(b"/").unwrap_or(&name.place);
+        enter_namespace(mounts.file, libc::CLONE_NEWNS, || {
+            let root = root()?;
+            mount_tree::create_mount_point(root.as_fd(), place, true)?;
+            let point = fd::open_at(Some(root.as_fd()), os(place), libc::O_PATH | libc::O_NOFOLLOW, 0)?;
+            // The name may have propagated from another mount namespace.
+            if fd::file_system(point.as_fd())? == libc::NSFS_MAGIC {
+                return Ok(());
+            }
+            mounts::attach(mount.as_fd(), point.as_fd(), b"")
+        })?;
+    }
+    Ok(())
 }

@@ -20,6 +20,7 @@ use sys::namespaces::mounts;
 use sys::proc::Task;
 use sys::{Pid, fd, libc};
 
+use super::names;
 use crate::mountinfo::{self, Line};
 use crate::view::SandboxView;
 
@@ -292,11 +293,14 @@ fn scan_mount_namespaces(
             }
         }
         let described = MountNamespace { inode, owner, mounts };
-        if let Some(watches) = watches.filter(|_| described.as_subtree().is_some()) {
+        let names = names::find(process, &own, &job, inside.init)?;
+        if let Some(watches) = watches.filter(|_| described.as_subtree().is_some() && names.is_empty()) {
             subtrees.insert(inode, (described.clone(), watches.into()));
         }
         found.mounts.push(described);
+        found.names.extend(names);
     }
+    found.names.sort_by_key(|name| name.process);
     Ok(())
 }
 
@@ -341,9 +345,9 @@ fn add_file_system(
     });
 }
 
-/// Reports nested mounts of file systems that can't be recreated.
+/// Reports nested mounts of file systems that can't be recreated, and names of such namespaces.
 pub fn obstacles(found: &Namespaces) -> Vec<Blocker> {
-    let mut reasons = Vec::new();
+    let mut reasons = Vec::from_iter(names::obstacles(found));
     for namespace in &found.mounts {
         let process = found.members.iter().find(|member| member.mounts == namespace.inode);
         let process = process.map_or(INIT, |member| member.process);

@@ -6,13 +6,13 @@
 //! job's.
 //!
 //! The target applies the settings of the offer first, because restoring a socket can depend on them. The pause reads
-//! those in [`DIRECTORIES`] again. The hundreds in other directories, such as those of the interfaces, are compared
-//! only after the migration.
+//! those in [`DIRECTORIES`] again. It reads the hundreds in other directories, and those of nested namespaces, only if
+//! the job has written to any sysctl since the offer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use checkpoint_model::error::{Error, Result};
@@ -21,9 +21,10 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::namespaces::{self, Namespaces};
 use sys::net::netlink::{Entry, Netlink};
-use sys::{Pid, helper_thread, libc};
+use sys::{Pid, fd, helper_thread, libc};
 
-use crate::enter::visit;
+use super::sysctl_watch::SysctlWatch;
+use crate::enter::{enter_kinds, visit};
 
 const ROOT: &str = "/proc/sys";
 /// The directories of the namespaced sysctls that the pause reads. Their subdirectories aren't included.
@@ -32,6 +33,8 @@ const DIRECTORIES: [&str; 5] = ["net/core", "net/ipv4", "net/ipv6", "net/unix", 
 const FILES: [&str; 8] = ["msgmax", "msgmnb", "msgmni", "sem", "shmall", "shmmax", "shmmni", "shm_rmid_forced"];
 /// The namespace types that these sysctls belong to.
 const KINDS: i32 = libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
+/// The namespaces that have sysctls: the name in `/proc/PID/ns`, and the flag.
+const WITH_SYSCTLS: [(&str, i32); 2] = [("net", libc::CLONE_NEWNET), ("ipc", libc::CLONE_NEWIPC)];
 /// Not migrated: the Fast Open key is a per-node secret, and an interface's MTU depends on the node. `tcp_ehash_entries`
 /// is read-only. The others are aliases.
 const EXCLUDED: [&str; 6] =
@@ -59,8 +62,12 @@ impl OfferedSettings {
             }
             _ => (path.clone(), value.clone()),
         };
-        let rejected = in_new_namespaces(|| Ok(write_all(&Vec::from_iter(self.sysctls.iter().map(on_loopback)))))?;
-        Ok(rejected.into_iter().map(|(index, error)| describe(&self.sysctls[index], &error)).collect())
+        let mut all = Vec::new();
+        for sysctls in std::iter::once(&self.sysctls).chain(&self.nested) {
+            let rejected = in_new_namespaces(|| Ok(write_all(&Vec::from_iter(sysctls.iter().map(on_loopback)))))?;
+            all.extend(rejected.into_iter().map(|(index, error)| describe(&sysctls[index], &error)));
+        }
+        Ok(all)
     }
 }
 
@@ -75,19 +82,52 @@ pub struct Settings {
     opened: Values,
     /// Those of them that migrate.
     changed: Values,
+    /// The values in a new namespace on this machine.
+    pristine: Values,
+    /// The values that migrate in each nested namespace, by its inode.
+    nested: HashMap<u64, Vec<(String, ByteBuf)>>,
+    watch: Option<SysctlWatch>,
 }
 
 impl Settings {
-    /// Opens a job's sysctl files, which takes a few milliseconds.
-    pub fn open(init: Pid) -> Result<Settings> {
-        let pristine = pristine().map_err(|error| Error::system("reading the settings of a new namespace", error))?;
+    /// Opens a job's sysctl files, which takes a few milliseconds for each network namespace of its processes.
+    pub fn open(init: Pid, processes: &[Pid]) -> Result<Settings> {
+        // First, so that no write is missed.
+        let watch = SysctlWatch::new(std::iter::once(init).chain(processes.iter().copied()));
+        let watch = watch.inspect_err(|error| tracing::warn!(%error, "can't watch the job's sysctls")).ok();
+        let pristine = in_new_namespaces(|| read_all(KINDS));
+        let pristine = pristine.map_err(|error| Error::system("reading the settings of a new namespace", error))?;
         let open = |path: &String| Ok((path.clone(), File::open(Path::new(ROOT).join(path))?));
         let opened = visit(init, KINDS, || {
-            let opened = read_all()?;
+            let opened = read_all(KINDS)?;
             let files = opened.keys().filter(|path| is_read_in_pause(path)).map(open).collect::<io::Result<_>>()?;
-            Ok(Settings { files, changed: differences(&opened, &pristine), opened })
+            Ok(Settings {
+                files,
+                changed: differences(&opened, &pristine),
+                opened,
+                pristine,
+                nested: HashMap::new(),
+                watch,
+            })
         });
-        opened.map_err(|error| Error::system("opening the job's sysctls", error))
+        let mut settings = opened.map_err(|error| Error::system("opening the job's sysctls", error))?;
+        for (name, kind) in WITH_SYSCTLS {
+            let jobs = sys::proc::namespace(init, name).ok();
+            for &pid in processes {
+                // A process may exit meanwhile.
+                if let Some(inode) = sys::proc::namespace(pid, name).ok().filter(|inode| Some(*inode) != jobs)
+                    && !settings.nested.contains_key(&inode)
+                    && let Ok(sysctls) = settings.read_nested(pid, kind)
+                {
+                    settings.nested.insert(inode, sysctls);
+                }
+            }
+        }
+        Ok(settings)
+    }
+
+    fn is_stale(&self) -> bool {
+        self.watch.as_ref().is_some_and(SysctlWatch::has_fired)
     }
 
     /// Dumps the job's current settings.
@@ -95,38 +135,73 @@ impl Settings {
         let late = |(path, file): &(String, File)| {
             value(file).ok().filter(|value| self.opened.get(path) != Some(value)).map(|value| (path.clone(), value))
         };
-        let read = || {
-            let mut all = self.changed.clone();
-            all.extend(self.files.iter().filter_map(late));
-            let all = all.into_iter().map(|(path, value)| (path, value.into()));
-            Ok((names()?, all.collect(), Netlink::open()?.entries()?))
-        };
+        let read =
+            || {
+                let mut all = self.changed.clone();
+                if self.is_stale() {
+                    // The target has the offer's values, so one that has returned to its default must be set too.
+                    let now = read_all(KINDS)?;
+                    all = differences(&now, &self.pristine);
+                    all.extend(now.into_iter().filter(|(path, value)| {
+                        self.changed.contains_key(path) || self.opened.get(path) != Some(value)
+                    }));
+                }
+                all.extend(self.files.iter().filter_map(late));
+                let all = all.into_iter().map(|(path, value)| (path, value.into()));
+                Ok((names()?, all.collect(), Netlink::open()?.entries()?))
+            };
         visit(init, KINDS, read).map_err(|error| Error::system("reading the job's sysctls", error))
     }
 
-    pub fn offer(&self, init: Pid) -> Result<OfferedSettings> {
-        self.changes(init).map(|(_, sysctls, network)| OfferedSettings { sysctls, network })
+    /// Dumps the changed sysctls of the nested namespace with this inode, of which `process` is a member.
+    pub fn of_nested(&self, process: Pid, kind: i32, inode: u64) -> io::Result<Vec<(String, ByteBuf)>> {
+        match self.nested.get(&inode) {
+            Some(known) if !self.is_stale() => Ok(known.clone()),
+            _ => self.read_nested(process, kind),
+        }
     }
 
-    /// The names of the sysctls that have changed too late for [`Settings::changes`].
+    fn read_nested(&self, process: Pid, kind: i32) -> io::Result<Vec<(String, ByteBuf)>> {
+        let mut own = visit(process, kind, || read_all(kind))?;
+        let pristine = &self.pristine;
+        own.retain(|path, value| !PRESET.contains(&path.as_str()) || pristine.get(path) != Some(value));
+        // Without an offer, the defaults are unknown.
+        let changed = if pristine.is_empty() { Values::new() } else { differences(&own, pristine) };
+        Ok(changed.into_iter().map(|(path, value)| (path, value.into())).collect())
+    }
+
+    pub fn offer(&self, init: Pid) -> Result<OfferedSettings> {
+        let nested = self.nested.values().filter(|sysctls| !sysctls.is_empty()).cloned().collect();
+        self.changes(init).map(|(_, sysctls, network)| OfferedSettings { sysctls, network, nested })
+    }
+
+    /// The names of the sysctls whose change neither [`Settings::changes`] nor the watch has seen.
     pub fn missed(&self, init: Pid) -> Vec<String> {
-        let mut now = visit(init, KINDS, read_all).unwrap_or_default();
+        if self.is_stale() {
+            return Vec::new();
+        }
+        let mut now = visit(init, KINDS, || read_all(KINDS)).unwrap_or_default();
         now.retain(|path, value| !is_read_in_pause(path) && self.opened.get(path).is_some_and(|then| then != value));
         now.into_keys().map(|path| path.replace('/', ".")).collect()
     }
 }
 
-/// The names of the sysctls that were changed in a process's own namespaces of these `kinds`. They don't migrate.
-pub fn changed_in(process: Pid, kinds: i32) -> io::Result<Vec<String>> {
-    let (pristine, mut own) = (pristine()?, visit(process, kinds, read_all)?);
-    let kind = |path: &str| if path.starts_with("net/") { libc::CLONE_NEWNET } else { libc::CLONE_NEWIPC };
-    own.retain(|path, value| kinds & kind(path) != 0 && pristine.get(path).is_some_and(|new| new != value));
-    Ok(own.into_keys().map(|path| path.replace('/', ".")).collect())
-}
-
-/// The values in a new namespace on this machine.
-fn pristine() -> io::Result<Values> {
-    in_new_namespaces(read_all)
+/// Sets the sysctls of a process's nested namespace of one kind.
+pub fn restore_nested(process: Pid, kind: i32, sysctls: &[(String, ByteBuf)]) -> Result<()> {
+    let Some((first, _)) = sysctls.first() else { return Ok(()) };
+    let rejected = enter_kinds(process, kind, || {
+        // Only the root of its user namespace may write to the sysctls of an IPC namespace.
+        if kind == libc::CLONE_NEWIPC {
+            fd::set_thread_identity(fs::metadata(Path::new(ROOT).join(first))?.uid(), 0)?;
+        }
+        Ok(write_all(sysctls))
+    });
+    match rejected.map_err(|error| Error::system("restoring the sysctls of a nested namespace", error))?.first() {
+        Some((index, error)) => {
+            Err(Error::Refused(format!("the target rejects {}", describe(&sysctls[*index], error))))
+        }
+        None => Ok(()),
+    }
 }
 
 fn in_new_namespaces<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
@@ -164,7 +239,7 @@ pub struct Current {
     host: Option<HostNames>,
     values: Values,
     entries: Vec<Entry>,
-    /// The rejected sysctls of the offer, about which the preflight has warned. `None` if it had no sysctls.
+    /// The rejected sysctls of the offer, which only a checkpoint can have. `None` if it had no sysctls.
     announced: Option<Vec<String>>,
 }
 
@@ -173,7 +248,7 @@ impl Current {
     pub fn refresh(&mut self, init: Pid) {
         let refreshed = visit(init, KINDS, || {
             if self.host.is_none() {
-                (self.values, self.host) = (read_all()?, Some(names()?));
+                (self.values, self.host) = (read_all(KINDS)?, Some(names()?));
             }
             Netlink::open()?.entries()
         });
@@ -227,11 +302,17 @@ pub fn names() -> io::Result<HostNames> {
     Ok(HostNames { host: name("hostname")?, domain: name("domainname")? })
 }
 
-/// The settings of the calling thread's namespaces, by path.
-fn read_all() -> io::Result<Values> {
+/// The settings of the calling thread's namespaces of these kinds, by path.
+fn read_all(kinds: i32) -> io::Result<Values> {
     let root = Path::new(ROOT);
-    let mut paths: Vec<PathBuf> = FILES.iter().map(|file| root.join("kernel").join(file)).collect();
-    let mut directories = vec![root.join("net"), root.join("fs/mqueue")];
+    let (mut paths, mut directories) = (Vec::<PathBuf>::new(), Vec::new());
+    if kinds & libc::CLONE_NEWNET != 0 {
+        directories.push(root.join("net"));
+    }
+    if kinds & libc::CLONE_NEWIPC != 0 {
+        paths.extend(FILES.map(|file| root.join("kernel").join(file)));
+        directories.push(root.join("fs/mqueue"));
+    }
     while let Some(directory) = directories.pop() {
         // Not every kernel has message queues.
         let Ok(entries) = fs::read_dir(directory) else { continue };
@@ -245,8 +326,9 @@ fn read_all() -> io::Result<Values> {
         }
     }
     let read = |path: PathBuf| {
-        // Some sysctls are write-only, and counters are read-only.
-        let value = value(&File::options().read(true).write(true).open(&path).ok()?).ok()?;
+        // Some network sysctls are write-only, and counters are read-only.
+        let is_network = path.starts_with("/proc/sys/net");
+        let value = value(&File::options().read(true).write(is_network).open(&path).ok()?).ok()?;
         Some((path.strip_prefix(root).ok()?.to_str()?.to_owned(), value))
     };
     Ok(paths.into_iter().filter_map(read).collect())
@@ -345,4 +427,7 @@ pub fn restore_network(process: Pid, wanted: &[Entry]) -> Result<()> {
 pub struct OfferedSettings {
     pub sysctls: Vec<(String, ByteBuf)>,
     pub network: Vec<sys::net::netlink::Entry>,
+    /// The changed sysctls of each nested namespace. The target only tries them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nested: Vec<Vec<(String, ByteBuf)>>,
 }

@@ -1,5 +1,8 @@
 //! Detects kernel keys (keyrings(7)). They can't migrate: a key's serial number can't be chosen, and not every key can be
 //! read.
+//!
+//! Keys in a thread, process or session keyring are the job's, and are obstacles. Those in a user's keyrings are shared
+//! with the node's other programs, like the node's files.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,11 +15,13 @@ use checkpoint_sandbox::freeze;
 use checkpoint_sandbox::view::SandboxView;
 use sys::inject::{Region, SyscallBatch};
 use sys::proc::Task;
+use sys::process::keyrings;
 use sys::ptrace::Stopped;
 use sys::{fd, helper_thread, libc};
 
 /// A line of `/proc/keys`.
 pub(super) struct Key {
+    serial: u32,
     pub user: u32,
     kind: String,
     description: String,
@@ -26,6 +31,15 @@ impl Key {
     /// Whether it holds data for a program. systemd gives every service an `invocation_id`.
     pub fn is_for_programs(&self) -> bool {
         ["user", "big_key"].contains(&self.kind.as_str()) && !self.description.starts_with("invocation_id:")
+    }
+
+    /// Whether it is data of the job if a session keyring links to it. The kernel's own keyrings begin with `_`.
+    fn is_session_data(&self) -> bool {
+        match self.kind.as_str() {
+            "keyring" => !self.description.starts_with(['_', '.']) && !self.description.ends_with(": empty"),
+            "logon" => true,
+            _ => self.is_for_programs(),
+        }
     }
 
     fn is_private_keyring_in_use(&self) -> bool {
@@ -55,42 +69,71 @@ pub(super) fn of_users(inside: &SandboxView) -> Result<Vec<Key>> {
 
 fn parse(line: &str) -> Option<Key> {
     let words: Vec<&str> = line.split_ascii_whitespace().collect();
-    let [_serial, flags, _usage, _timeout, _permissions, user, _group, kind, description @ ..] = words.as_slice()
-    else {
+    let [serial, flags, _usage, _timeout, _permissions, user, _group, kind, description @ ..] = words.as_slice() else {
         return None;
     };
     // The kernel's own keys are outside the quotas.
     if !flags.contains('Q') {
         return None;
     }
-    Some(Key { user: user.parse().ok()?, kind: (*kind).to_owned(), description: description.join(" ") })
+    Some(Key {
+        serial: u32::from_str_radix(serial, 16).ok()?,
+        user: user.parse().ok()?,
+        kind: (*kind).to_owned(),
+        description: description.join(" "),
+    })
 }
 
 /// Reports the processes with keys that a migration would destroy. Only a thread itself can find its keyrings, so the
-/// job is briefly stopped if one of its users has such a keyring.
+/// job is briefly stopped if one of its users has keys that may be in them.
 pub(crate) fn obstacles(inside: &SandboxView) -> Result<Vec<Blocker>> {
     let mut obstacles = Vec::new();
-    if !of_users(inside)?.iter().any(Key::is_private_keyring_in_use) {
+    let keys = of_users(inside)?;
+    // Each job's session keyring links to the daemon's.
+    let daemons = keyrings::session().ok().flatten();
+    let data = keys.iter().filter(|key| key.is_session_data() && Some(key.serial.into()) != daemons);
+    let data: BTreeSet<u32> = data.map(|key| key.serial).collect();
+    if data.is_empty() && !keys.iter().any(Key::is_private_keyring_in_use) {
         return Ok(obstacles);
     }
     for frozen in &mut freeze::stop(inside, None)? {
         let process = frozen.process;
         let failed = |error| Error::process(process, "checking its keyrings", error);
         let region = Region::install(frozen.leader()?, REGION_AT, true).map_err(failed)?;
-        let any = frozen.threads.values_mut().try_fold(false, |any, thread| Ok(any || has_keys(thread, region)?));
+        let cause = frozen.threads.values_mut().find_map(|thread| probe(thread, region, &data, daemons).transpose());
         region.remove(frozen.leader()?).map_err(failed)?;
-        obstacles.extend(any.map_err(failed)?.then(|| Blocker::process(process, Cause::PrivateKeys)));
+        obstacles.extend(cause.transpose().map_err(failed)?.map(|cause| Blocker::process(process, cause)));
     }
     Ok(obstacles)
 }
 
-fn has_keys(thread: &mut Stopped, region: Region) -> io::Result<bool> {
+/// Looks for any key in a thread's private keyrings, and for one of `data` in a session keyring of the job.
+fn probe(
+    thread: &mut Stopped,
+    region: Region,
+    data: &BTreeSet<u32>,
+    daemons: Option<i64>,
+) -> io::Result<Option<Cause>> {
+    /// Room for the serial numbers of 1,024 keys.
+    const LIST_BYTES: usize = 4096;
     let mut batch = SyscallBatch::new();
-    for keyring in [libc::KEY_SPEC_THREAD_KEYRING, libc::KEY_SPEC_PROCESS_KEYRING] {
-        // Without a buffer, this returns the size of the list of keys.
-        batch.syscall(libc::SYS_keyctl, &[libc::KEYCTL_READ.into(), keyring.into()]);
+    // Without a buffer, this returns the size of the list of keys.
+    let private = [libc::KEY_SPEC_THREAD_KEYRING, libc::KEY_SPEC_PROCESS_KEYRING]
+        .map(|keyring| batch.syscall(libc::SYS_keyctl, &[libc::KEYCTL_READ.into(), keyring.into()]));
+    let [session, default] = [libc::KEY_SPEC_SESSION_KEYRING, libc::KEY_SPEC_USER_SESSION_KEYRING]
+        .map(|keyring| batch.syscall(libc::SYS_keyctl, &[libc::KEYCTL_GET_KEYRING_ID.into(), keyring.into()]));
+    let list = batch.reserve(LIST_BYTES);
+    let listed =
+        batch.syscall(libc::SYS_keyctl, &[libc::KEYCTL_READ.into(), session.into(), list.into(), LIST_BYTES.into()]);
+    let results = batch.run(thread, region)?;
+    if private.iter().any(|bytes| results.raw(*bytes) > 0) {
+        return Ok(Some(Cause::PrivateKeys));
     }
-    Ok(batch.run(thread, region)?.values().iter().any(|bytes| *bytes > 0))
+    let is_nodes = [Some(results.raw(default)), daemons].contains(&Some(results.raw(session)));
+    let bytes = usize::try_from(results.raw(listed)).unwrap_or(0);
+    let serials = results.data(list, bytes.min(LIST_BYTES)).as_chunks().0;
+    let has_data = bytes > LIST_BYTES || serials.iter().any(|serial| data.contains(&u32::from_ne_bytes(*serial)));
+    Ok((has_data && !is_nodes).then_some(Cause::SessionKeys))
 }
 
 #[cfg(test)]

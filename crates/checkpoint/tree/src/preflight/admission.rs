@@ -38,7 +38,7 @@ impl Offer {
         evaluate(self, Pid::this(), sys::process::can_choose_timer_ids()).mismatches
     }
 
-    /// The job's sysctls that would keep their defaults on this machine, each with its value and the cause.
+    /// The job's sysctls that this machine rejects, each with its value and the cause.
     pub fn rejected_sysctls(&self) -> Vec<String> {
         // A machine that can't create namespaces refuses the job later.
         self.settings.rejected().unwrap_or_default()

@@ -9,14 +9,16 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 
 use checkpoint_descriptors::job::Job;
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::image::{NamespaceContent, OwnNamespace, ProcessState, TreeImage};
 use checkpoint_model::obstacles::cause::Cause;
 use checkpoint_sandbox::enter::{KINDS, enter_kinds};
-use checkpoint_sandbox::namespaces::restore::CreatedNamespaces;
-use checkpoint_sandbox::namespaces::{network, settings};
+use checkpoint_sandbox::namespaces::network;
+use checkpoint_sandbox::namespaces::restore::{CreatedNamespaces, mount_names};
+use checkpoint_sandbox::namespaces::settings::{self, Settings};
 use checkpoint_sandbox::sysv;
 use checkpoint_sandbox::view::SandboxView;
 use sys::inject::SyscallBatch;
@@ -42,13 +44,14 @@ pub(crate) fn inodes(pid: Pid) -> io::Result<Inodes> {
 pub(crate) struct DumpedNamespaces {
     /// The job's own namespaces.
     jobs: Inodes,
+    settings: Arc<Settings>,
     pub all: Vec<OwnNamespace>,
 }
 
 impl DumpedNamespaces {
     /// Creates an empty list for the job with this init.
-    pub fn new(init: Pid) -> io::Result<DumpedNamespaces> {
-        Ok(DumpedNamespaces { jobs: inodes(init)?, all: Vec::new() })
+    pub fn new(init: Pid, settings: Arc<Settings>) -> io::Result<DumpedNamespaces> {
+        Ok(DumpedNamespaces { jobs: inodes(init)?, settings, all: Vec::new() })
     }
 }
 
@@ -94,7 +97,7 @@ pub(crate) fn obstacle(inside: &SandboxView, process: u32, name: &str) -> Option
 /// Dumps the namespaces of a frozen process that differ from the job's into `found`, and returns their indexes.
 pub(crate) fn dump(pid: Pid, own: Inodes, found: &mut DumpedNamespaces) -> Result<Vec<u32>> {
     let mut indexes = Vec::new();
-    let DumpedNamespaces { jobs, all: known } = found;
+    let DumpedNamespaces { jobs, settings, all: known } = found;
     for (((_, kind), inode), jobs) in KINDS.into_iter().zip(own).zip(jobs) {
         if inode == *jobs {
             continue;
@@ -102,7 +105,9 @@ pub(crate) fn dump(pid: Pid, own: Inodes, found: &mut DumpedNamespaces) -> Resul
         let index = match known.iter().position(|known| known.inode == inode) {
             Some(index) => index,
             None => {
-                known.push(OwnNamespace { inode, kind, content: content(pid, kind)? });
+                let sysctls = settings.of_nested(pid, kind, inode);
+                let sysctls = sysctls.map_err(|error| Error::system("reading the sysctls of a namespace", error))?;
+                known.push(OwnNamespace { inode, kind, content: content(pid, kind)?, sysctls });
                 known.len() - 1
             }
         };
@@ -152,6 +157,7 @@ pub(crate) fn restore(
             stubs.get(first)?.run(&batch, "creating a namespace")?;
         }
         let pid = stubs.get(first)?.pid;
+        settings::restore_nested(pid, namespace.kind, &namespace.sysctls)?;
         fill(pid, &namespace.content)?;
         let failed = |error| Error::process(first, "joining a namespace", error);
         let name = KINDS.iter().find(|(_, kind)| *kind == namespace.kind).map(|(name, _)| name);
@@ -162,6 +168,8 @@ pub(crate) fn restore(
         }
         made.insert(namespace.inode, file);
     }
+    mount_names(&image.layout.namespaces, nested, &made, stubs.inside.init)
+        .map_err(|error| Error::system("mounting the name of a namespace", error))?;
     Ok(made)
 }
 

@@ -179,7 +179,7 @@ impl Source {
             filters: early_filters.unwrap_or_else(|| Filters::new(init.seccomp_filters)),
             removed: &mut descriptors.removed,
             programs: Vec::new(),
-            namespaces: unshared::DumpedNamespaces::new(self.inside.init)
+            namespaces: unshared::DumpedNamespaces::new(self.inside.init, Arc::clone(&self.settings))
                 .map_err(|error| Error::system("reading the job's namespaces", error))?,
         };
         let mut queried = query_all(&mut by_pid, &facts, &self.unchanged, self.deadline)?;

@@ -23,7 +23,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use checkpoint_descriptors::job::{Job, Process};
-use checkpoint_descriptors::pending_accept::PendingAcceptCheck;
 use checkpoint_descriptors::unaccepted::Taken;
 use checkpoint_descriptors::{EpollInfo, Incremental, NodeConnections, Preview, QueueDirectory};
 use checkpoint_memory::sink::{MemoryChunk, MemorySink, RoundStats};
@@ -75,12 +74,6 @@ pub use dump::DumpedMemory;
 const SCANS: u32 = 4;
 const SCAN_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How long the freeze is retried while the job has transient state. Between attempts the job runs for the following
-/// delays.
-const FREEZE_RETRY_TIMEOUT: Duration = Duration::from_millis(300);
-const FREEZE_RETRY_DELAYS: [Duration; 3] =
-    [Duration::from_millis(1), Duration::from_millis(2), Duration::from_millis(4)];
-const FREEZE_RETRY_DELAY_MAX: Duration = Duration::from_millis(8);
 /// The number of threads that every dump uses besides the tracer.
 const DUMP_THREADS: usize = 3;
 
@@ -119,8 +112,6 @@ pub struct Source {
     tmpfs: Vec<tmpfs::mounted::OwnTmpfs>,
     /// The tmpfs files that were pre-copied.
     early_files: Sent,
-    /// The check for transient state, prepared in the last round.
-    accept_check: Option<PendingAcceptCheck>,
     /// The settings of the job's namespaces.
     settings: Arc<Settings>,
     queue_directory: Option<QueueDirectory>,
@@ -143,10 +134,6 @@ pub struct Source {
     statuses: Arc<StatusFiles>,
     // A ptrace tracer is a thread, so a `Source` must not be `Send`.
     thread_bound: PhantomData<*const ()>,
-}
-
-fn socket_query_failed(error: io::Error) -> Error {
-    Error::system("querying unix sockets", error)
 }
 
 impl Drop for Source {
@@ -188,7 +175,6 @@ impl Source {
             epolls: Vec::new(),
             incremental: None,
             early_files: Sent::default(),
-            accept_check: None,
             settings: Arc::default(),
             queue_directory: None,
             landlock_calls: 0,
@@ -296,7 +282,8 @@ impl Source {
         if processes.is_empty() {
             return Err(Error::Gone);
         }
-        self.settings = Arc::new(Settings::open(self.inside.init)?);
+        self.settings =
+            Arc::new(Settings::open(self.inside.init, &Vec::from_iter(processes.iter().map(|next| next.pid)))?);
         // On failure the dump retries and reports the error.
         self.queue_directory = QueueDirectory::open(self.inside.init).ok();
         let mut offer = survey::offer(&self.inside, &processes)?;
@@ -327,7 +314,6 @@ impl Source {
         if processes.is_empty() {
             return Err(Error::Gone);
         }
-        self.accept_check = Some(self.pending_accept_check()?);
         self.spares.resize_with(DUMP_THREADS, || Spare::start("dump"));
         let zombies = self.note_lineage(&processes)?;
         let inside = &self.inside;
@@ -388,10 +374,6 @@ impl Source {
         Ok(zombies)
     }
 
-    fn pending_accept_check(&self) -> Result<PendingAcceptCheck> {
-        PendingAcceptCheck::new(self.inside.init).map_err(socket_query_failed)
-    }
-
     /// Describes the running job's external sockets, in parts of at most `most`, and its threads, for
     /// [`crate::Target::place_early`].
     pub fn preview(&mut self, external: &dyn External, most: usize) -> Result<Vec<Preview>> {
@@ -434,32 +416,18 @@ impl Source {
         self.deadline = Deadline(Some(deadline));
     }
 
-    /// Stops every thread. If the job has transient state that can't be dumped, it is resumed briefly and frozen again,
-    /// for at most 300 ms. The dump reports any such state that remains.
+    /// Stops every thread.
     pub fn freeze(&mut self) -> Result<()> {
         if !self.frozen.is_empty() {
             return Ok(());
         }
-        let accept_check = match self.accept_check.take() {
-            Some(accept_check) => accept_check,
-            None => self.pending_accept_check()?,
-        };
         self.throttle.stop();
-        let start = Instant::now();
-        let mut delays = FREEZE_RETRY_DELAYS.into_iter();
-        let frozen = loop {
-            self.deadline.check()?;
-            freeze::note_known_control_buffers(&self.inside)?;
-            let frozen = freeze::stop_by(&self.inside, None, &self.idle_threads, self.deadline)?;
-            if frozen.is_empty() {
-                return Err(Error::Gone);
-            }
-            if start.elapsed() > FREEZE_RETRY_TIMEOUT || accept_check.is_clear().map_err(socket_query_failed)? {
-                break frozen;
-            }
-            drop(frozen);
-            std::thread::sleep(delays.next().unwrap_or(FREEZE_RETRY_DELAY_MAX));
-        };
+        self.deadline.check()?;
+        freeze::note_known_control_buffers(&self.inside)?;
+        let frozen = freeze::stop_by(&self.inside, None, &self.idle_threads, self.deadline)?;
+        if frozen.is_empty() {
+            return Err(Error::Gone);
+        }
         self.sleepers.iter().for_each(|sleepers| sleepers.find_changed(self.verifies));
         self.files.names.pause();
         self.frozen = frozen.into_iter().map(|frozen| FrozenWithRegion { frozen, region: None }).collect();

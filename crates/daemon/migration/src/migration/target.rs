@@ -59,16 +59,24 @@ pub async fn admit(node: &Arc<MigrationContext>, offer: &MoveOffer, needs: Vec<u
         needs => checkpoint::Offer::from_bytes(needs).map(|needs| {
             (
                 needs.mismatches(),
-                needs.rejected_sysctls(),
+                (needs.rejected_sysctls(), needs.stopped_ns.is_some()),
                 super::preflight::libraries::obstacle(&needs, &storage, &job, &target),
             )
         }),
     });
-    let (mismatches, sysctls, library) = found.await.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
-    let note = |sysctl| format!("node {} rejects the job's sysctl {sysctl}, so it returns to its default", node.name);
+    let (mismatches, (sysctls, is_checkpoint), library) =
+        found.await.map_err(ApiError::internal)?.map_err(ApiError::internal)?;
+    let rejections = sysctls.iter().map(|sysctl| format!("node {} rejects the job's sysctl {sysctl}", node.name));
+    // A checkpoint's sysctls can't be changed any more, so it is restored without them.
+    let (notes, rejections): (Vec<_>, Vec<_>) = rejections.partition(|_| is_checkpoint);
+    let remedy =
+        "set it back to its default with `migd exec`, or give the target the kernel and modules of the job's node";
+    let rejections =
+        rejections.into_iter().map(|text| Obstacle::new("sysctl_rejected", text).remedy(Some(remedy.to_owned())));
+    let refusal = refusal.into_iter().map(|reason| obstacle(node, offer, reason));
     Ok(Admission {
-        notes: sysctls.iter().map(note).collect(),
-        obstacles: refusal.into_iter().map(|reason| obstacle(node, offer, reason)).chain(library).collect(),
+        notes: notes.into_iter().map(|text| format!("{text}, so it returns to its default")).collect(),
+        obstacles: refusal.chain(library).chain(rejections).collect(),
         mismatches,
         avoided_by,
         store_latency,

@@ -142,7 +142,7 @@ pub(super) struct Bridge {
     pub(super) landlock_calls: u64,
     /// See [`crate::NetConfig::added_calls`].
     pub(super) added_calls: Option<std::sync::mpsc::Sender<sys::process::seccomp::Notification>>,
-    pub(super) lost_options: options::lost_options::LostOptions,
+    pub(super) lost_options: std::collections::BTreeSet<crate::LostOption>,
     hooked: options::hooked_options::HookedOptions,
     takeover: Option<takeover::Takeover>,
     delegation: data::delegation::Delegation,
@@ -180,7 +180,7 @@ impl Bridge {
             refused_async_io: None,
             landlock_calls: 0,
             added_calls: None,
-            lost_options: options::lost_options::LostOptions::default(),
+            lost_options: std::collections::BTreeSet::new(),
             hooked: options::hooked_options::HookedOptions::default(),
             takeover: None,
             delegation: data::delegation::Delegation::default(),

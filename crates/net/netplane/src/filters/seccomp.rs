@@ -89,10 +89,6 @@ pub(crate) fn kernel_filter() -> Program {
         option(program, libc::IPPROTO_IPV6, &[libc::IPV6_MTU, libc::IPV6_PKTINFO], Action::Notify);
         program.finish(Action::Allow);
     });
-    program.if_number(&[libc::SYS_getsockopt], |program| {
-        option(program, libc::SOL_SOCKET, &[libc::SO_PEERCRED], Action::Notify);
-        program.finish(Action::Allow);
-    });
     program.build()
 }
 

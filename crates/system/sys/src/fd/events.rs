@@ -68,6 +68,21 @@ pub fn epoll() -> io::Result<OwnedFd> {
     owned(unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) })
 }
 
+/// The busy polling parameters of an epoll instance, as a `struct epoll_params`; ENOTTY or EINVAL before Linux 6.9.
+pub fn busy_polling(epoll: BorrowedFd<'_>) -> io::Result<u64> {
+    const EPIOCGPARAMS: libc::c_ulong = 0x8008_8a02;
+    let mut parameters = 0u64;
+    // SAFETY: the kernel writes 8 bytes at the address of a u64.
+    check(unsafe { libc::ioctl(epoll.as_raw_fd(), EPIOCGPARAMS, &raw mut parameters) }).map(|_| parameters)
+}
+
+/// Sets the parameters that [`busy_polling`] returns.
+pub fn set_busy_polling(epoll: BorrowedFd<'_>, parameters: u64) -> io::Result<()> {
+    const EPIOCSPARAMS: libc::c_ulong = 0x4008_8a01;
+    // SAFETY: the kernel reads 8 bytes at the address of a u64.
+    check(unsafe { libc::ioctl(epoll.as_raw_fd(), EPIOCSPARAMS, &raw const parameters) }).map(drop)
+}
+
 /// Encodes a `struct epoll_event` for an injected system call.
 pub fn epoll_event_bytes(events: u32, data: u64) -> [u8; 12] {
     let mut bytes = [0; 12];

@@ -5,6 +5,7 @@
 pub mod activation;
 pub mod clone;
 pub mod identity;
+pub mod keyrings;
 pub mod seccomp;
 pub mod usage_routine;
 

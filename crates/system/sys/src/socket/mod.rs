@@ -173,6 +173,11 @@ pub fn filter(fd: BorrowedFd<'_>) -> io::Result<Option<Vec<u8>>> {
 
 /// Attaches a classic BPF filter.
 pub fn set_filter(fd: BorrowedFd<'_>, code: &[u8]) -> io::Result<()> {
+    set_program(fd, libc::SO_ATTACH_FILTER, code)
+}
+
+/// Sets an option of `SOL_SOCKET` whose value is a classic BPF program.
+pub fn set_program(fd: BorrowedFd<'_>, name: i32, code: &[u8]) -> io::Result<()> {
     let length =
         u16::try_from(code.len() / INSTRUCTION_BYTES).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
     let program = libc::sock_fprog { len: length, filter: code.as_ptr().cast_mut().cast() };
@@ -181,7 +186,7 @@ pub fn set_filter(fd: BorrowedFd<'_>, code: &[u8]) -> io::Result<()> {
         libc::setsockopt(
             fd.as_raw_fd(),
             libc::SOL_SOCKET,
-            libc::SO_ATTACH_FILTER,
+            name,
             (&raw const program).cast(),
             size_of::<libc::sock_fprog>() as libc::socklen_t,
         )
@@ -285,6 +290,18 @@ pub fn send_as_with_descriptors(
     credentials: Option<(i32, u32, u32)>,
     descriptors: &[RawFd],
 ) -> io::Result<usize> {
+    send_as_with_flags(fd, data, address, credentials, descriptors, 0)
+}
+
+/// [`send_as_with_descriptors`], with `MSG_*` flags.
+pub fn send_as_with_flags(
+    fd: BorrowedFd<'_>,
+    data: &[u8],
+    address: &[u8],
+    credentials: Option<(i32, u32, u32)>,
+    descriptors: &[RawFd],
+    flags: i32,
+) -> io::Result<usize> {
     if descriptors.len() > SCM_MAX_FD {
         return Err(io::Error::from_raw_os_error(libc::EINVAL));
     }
@@ -297,7 +314,12 @@ pub fn send_as_with_descriptors(
     }
     let length = control_message(&mut control.0, libc::SCM_RIGHTS, descriptors);
     bytes.extend_from_slice(&control.0[..length]);
-    send_message(fd, data, address, &bytes, 0)
+    send_message(fd, data, address, &bytes, flags)
+}
+
+/// Receives and discards the urgent byte. Its mark stays in the stream.
+pub fn discard_urgent(fd: BorrowedFd<'_>) -> io::Result<()> {
+    receive_message(fd, &mut [0], &mut [], &mut [], libc::MSG_OOB | libc::MSG_DONTWAIT).map(drop)
 }
 
 /// Sends the first part of a corked datagram (MSG_MORE). `control` holds the level, type and data of each control

@@ -21,6 +21,7 @@ use sys::{Pid, fd, libc, socket};
 
 use super::super::sockets::shut;
 use super::super::{DumpError, ScanContext};
+use super::callers::as_effective;
 use super::outside_peers::JOURNAL_STDOUT;
 use crate::job::{Job, SyscallInjector};
 use crate::scan::ScannedFile;
@@ -140,16 +141,9 @@ fn connect(
         let mut batch = SyscallBatch::new();
         let address = sys::socket::unix::address(path);
         let place = batch.data(&address);
-        let set = |batch: &mut SyscallBatch, call: i64, effective: u32| {
-            if (uid, gid) != (0, 0) {
-                batch.require(call, &[u32::MAX.into(), effective.into(), u32::MAX.into()]);
-            }
-        };
-        set(&mut batch, libc::SYS_setresgid, gid);
-        set(&mut batch, libc::SYS_setresuid, uid);
-        let call = batch.syscall(libc::SYS_connect, &[number.into(), place.into(), address.len().into()]);
-        set(&mut batch, libc::SYS_setresuid, 0);
-        set(&mut batch, libc::SYS_setresgid, 0);
+        let call = as_effective(&mut batch, logger.user, |batch| {
+            batch.syscall(libc::SYS_connect, &[number.into(), place.into(), address.len().into()])
+        });
         batch.require(libc::SYS_close, &[number.into()]);
         if injector.run(logger.process, &batch)?.get(call).is_err() {
             continue;

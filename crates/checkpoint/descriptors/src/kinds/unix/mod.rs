@@ -3,6 +3,7 @@
 //! `sock_diag(7)` reports each socket's peer, and queued messages are peeked. [`outside_peers`] classifies sockets
 //! whose peer is outside the job. [`restore`] recreates the sockets on the target.
 
+pub(crate) mod callers;
 mod claim;
 pub(crate) mod loggers;
 pub(crate) mod outside_peers;
@@ -11,7 +12,7 @@ pub(crate) mod scratch;
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 
 use checkpoint_model::image::descriptors::{
@@ -19,7 +20,7 @@ use checkpoint_model::image::descriptors::{
 };
 use checkpoint_model::obstacles::cause::{Cause, UnixAddress};
 use serde_bytes::ByteBuf;
-use sys::socket::diag::{self, Name, UnixSocket};
+use sys::socket::diag::{Name, UnixSocket};
 use sys::{Pid, fd, libc, socket};
 
 use self::outside_peers::Outside;
@@ -27,6 +28,7 @@ use super::{DumpContext, DumpError, Handler, ScanContext};
 use crate::in_flight::Message;
 use crate::job::Job;
 use crate::scan::ScannedFile;
+use crate::unix_queue;
 
 /// States as sock_diag shows them.
 const LISTENING: u8 = 10;
@@ -64,6 +66,9 @@ impl Handler for Unix {
                 .iter()
                 .find(has_sent)
                 .map(|client| Cause::UnixDescriptorsUnaccepted { listener, client: *client }));
+        }
+        if let Some(cause) = unix_queue::obstacle(seen.file()?.as_fd(), socket.kind) {
+            return Ok(Some(cause));
         }
         match outside_peers::classify(seen, socket, view)? {
             Some(Outside::Blocked(cause)) => Ok(Some(cause)),
@@ -134,21 +139,6 @@ fn is_unix(seen: &ScannedFile) -> io::Result<bool> {
     }
     let domain = socket::int_option(seen.file()?.as_fd(), libc::SOL_SOCKET, libc::SO_DOMAIN)?;
     Ok(domain == libc::AF_UNIX)
-}
-
-/// Whether a client has sent something to a server that hasn't accepted it yet.
-///
-/// # Errors
-/// If the sock_diag query fails.
-pub(crate) fn has_unaccepted_data(diag: &OwnedFd) -> io::Result<bool> {
-    for listener in diag::unix_listeners(diag)?.values() {
-        for client in &listener.waiting {
-            if diag::unix_socket(diag, *client)?.is_some_and(|client| client.backlog > 0) {
-                return Ok(true);
-            }
-        }
-    }
-    Ok(false)
 }
 
 /// Gives each Unix socket of the job its index, so that sockets can refer to those dumped later.
@@ -252,11 +242,12 @@ fn state(socket: &UnixSocket, inode: u64, dump: &DumpContext<'_>) -> Result<Unix
 /// Converts queued messages to their images.
 pub(crate) fn queue(waiting: Vec<Message>, job: &Job<'_>) -> Vec<UnixMessage> {
     let number = |pid: i32| (pid > 0).then(|| job.job_pid_of_host(Pid::from_raw(pid))).flatten();
-    let message = |Message { peeked, files }| UnixMessage {
+    let message = |Message { peeked, files, is_urgent }| UnixMessage {
         data: ByteBuf::from(peeked.data),
         sender: ByteBuf::from(peeked.sender),
         credentials: peeked.credentials.map(|(pid, uid, gid)| (number(pid), uid, gid)),
         files: files.into_iter().map(super::index32).collect(),
+        is_urgent,
     };
     waiting.into_iter().map(message).collect()
 }

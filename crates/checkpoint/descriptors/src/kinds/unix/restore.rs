@@ -1,16 +1,17 @@
 //! Recreates Unix sockets.
 //!
 //! Connected pairs come from socketpair(2) if neither end has a name. Otherwise they come from a temporary listener,
-//! because an accepted socket inherits its listener's name.
+//! because an accepted socket inherits its listener's name. [`Callers`] give each end the right `SO_PEERCRED`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
 
-use checkpoint_model::image::descriptors::{Unaccepted, UnixImage, UnixMessage, UnixState};
+use checkpoint_model::image::descriptors::{PeerCredentials, Unaccepted, UnixImage, UnixMessage, UnixState};
 use sys::{fd, libc, socket};
 
 use super::super::sockets::{set_options, shut};
+use super::callers::{Callers, as_user, user};
 use super::loggers::Reconnected;
 use super::scratch::{Roots, Scratch, Scratches, bind_in_scratch, with_root};
 use crate::socket_options::has_options;
@@ -46,8 +47,9 @@ pub(crate) fn finish(
     in_flight: &InFlight,
 ) -> io::Result<Scratches> {
     let Scratches { files: scratches, roots } = scratches;
-    let pairs = Pairs::new();
-    let mut builder = Builder { images, pid_of, made, gone, pairs, bound, scratches, roots, in_flight };
+    let (pairs, callers) = (Pairs::new(), Callers::default());
+    let mut builder =
+        Builder { images, pid_of, callers, temporary: None, made, gone, pairs, bound, scratches, roots, in_flight };
     builder.fill_all()?;
     Ok(Scratches { files: builder.scratches, roots: builder.roots })
 }
@@ -60,8 +62,12 @@ pub(crate) type Pairs = BTreeMap<usize, (OwnedFd, OwnedFd)>;
 pub(crate) fn self_created_pairs(images: &[UnixImage]) -> Vec<(usize, i32, (u32, u32, u32))> {
     let mut pairs = Vec::new();
     for (index, image) in images.iter().enumerate() {
-        let UnixState::Connected(peer) = image.state else { continue };
-        let Some(peer) = images.get(peer as usize).filter(|_| peer as usize > index) else { continue };
+        let peer = match image.state {
+            UnixState::Connected(peer) if peer as usize > index => images.get(peer as usize),
+            UnixState::Orphaned => Some(image),
+            _ => None,
+        };
+        let Some(peer) = peer else { continue };
         if let Some((uid, gid, Some(process))) = image.peer_credentials
             && image.peer_credentials == peer.peer_credentials
             && image.name.is_none()
@@ -77,12 +83,15 @@ pub(crate) fn self_created_pairs(images: &[UnixImage]) -> Vec<(usize, i32, (u32,
 pub(crate) fn make(
     images: &[UnixImage],
     pid_of: &(dyn Fn(u32) -> Option<i32> + Sync),
+    callers: Callers,
     pairs: Pairs,
     reconnected: Reconnected,
 ) -> io::Result<Restored> {
     let mut builder = Builder {
         images,
         pid_of,
+        callers,
+        temporary: None,
         made: BTreeMap::new(),
         gone: BTreeMap::new(),
         pairs,
@@ -105,6 +114,7 @@ pub(crate) fn make(
     for index in 0..images.len() {
         builder.connected(index)?;
     }
+    builder.temporary = None;
     for index in 0..images.len() {
         builder.listening(index)?;
     }
@@ -126,6 +136,9 @@ pub(crate) fn make(
 struct Builder<'a> {
     images: &'a [UnixImage],
     pid_of: &'a (dyn Fn(u32) -> Option<i32> + Sync),
+    callers: Callers,
+    /// The listener of the latest connection, which the next one probably needs too.
+    temporary: Option<TemporaryListener>,
     made: BTreeMap<usize, OwnedFd>,
     /// Temporary peers of orphaned sockets, kept until the queues are filled.
     gone: BTreeMap<usize, OwnedFd>,
@@ -135,6 +148,14 @@ struct Builder<'a> {
     scratches: Vec<Scratch>,
     roots: Roots,
     in_flight: &'a InFlight,
+}
+
+struct TemporaryListener {
+    kind: i32,
+    name: Vec<u8>,
+    server: Option<PeerCredentials>,
+    socket: OwnedFd,
+    scratch: Option<Scratch>,
 }
 
 fn broken(what: &str) -> io::Error {
@@ -218,7 +239,7 @@ impl Builder<'_> {
         if let Some(other) = self.gone.remove(&index) {
             let own = self.fd(index)?;
             large_send_buffer(other.as_fd())?;
-            self.fill(other.as_fd(), &image.queue)?;
+            self.fill(other.as_fd(), Some(own), &image.queue)?;
             if image.reset {
                 // Closing a socket with unread data causes ECONNRESET at its peer.
                 fd::write(own, b"x")?;
@@ -234,7 +255,7 @@ impl Builder<'_> {
         let other = self.fd(peer)?;
         if !image.queue.is_empty() {
             large_send_buffer(other)?;
-            self.fill(other, &image.queue)?;
+            self.fill(other, Some(self.fd(index)?), &image.queue)?;
         }
         // A socket can't be filled after shutdown, so shut down both ends once the second is filled.
         if peer < index {
@@ -246,30 +267,55 @@ impl Builder<'_> {
 
     /// Creates a connected pair, and returns the socket and its peer.
     fn pair(&mut self, index: usize, peer: Option<usize>) -> io::Result<(OwnedFd, OwnedFd)> {
-        let image = &self.images[index];
-        let credentials = |index: usize| self.images[index].peer_credentials.map(|(uid, gid, _)| (uid, gid));
-        let (own_name, peer_name) = (self.address(index), peer.and_then(|peer| self.address(peer)));
+        let images = self.images;
+        let name = |end: usize| images[end].name.as_ref().map(|name| name.address.as_slice());
+        let (own_name, peer_name) = (name(index), peer.and_then(name));
+        // Each end reports the other's credentials.
+        let (own, other) = (peer.and_then(|peer| images[peer].peer_credentials), images[index].peer_credentials);
+        let is_shared = |name: &[u8]| {
+            images.iter().filter(|image| image.name.as_ref().is_some_and(|own| own.address == name)).count() > 1
+        };
+        let kind = images[index].kind;
+        // The named end is the accepted one. If both have names, either may be, but one that shares its name with other
+        // sockets must be.
         match (own_name, peer_name) {
-            (None, None) => as_user(credentials(index), || socket::socket_pair(image.kind)),
-            // The named end is the accepted one. If both have names, either may be, but one that shares its name with
-            // other sockets must be.
-            (None, Some(name)) => {
-                let (server, client) = (credentials(index), peer.and_then(credentials));
-                let (client, server) = connect_to(&self.roots, image.kind, name, None, server, client)?;
-                Ok((client, server))
+            (None, None) => as_user(user(other), || socket::socket_pair(kind)),
+            (_, Some(name)) if own_name.is_none() || is_shared(name) => {
+                self.connect(kind, (name, other), (own_name, own))
             }
-            (Some(name), other) => {
-                let (client_of, server_of) = (credentials(index), peer.and_then(credentials));
-                let first = connect_to(&self.roots, image.kind, name, other, server_of, client_of);
-                match (first, other) {
-                    (Ok((client, server)), _) => Ok((server, client)),
-                    (Err(error), Some(other)) if error.kind() == io::ErrorKind::AddrInUse => {
-                        connect_to(&self.roots, image.kind, other, Some(name), client_of, server_of)
-                    }
-                    (Err(error), _) => Err(error),
-                }
+            _ => {
+                let (client, server) = self.connect(kind, (own_name.unwrap_or_default(), own), (peer_name, other))?;
+                Ok((server, client))
             }
         }
+    }
+
+    /// Creates a client and an accepted socket through a temporary listener with the server's name.
+    fn connect(
+        &mut self,
+        kind: i32,
+        (name, server): (&[u8], Option<PeerCredentials>),
+        (client_name, client): (Option<&[u8]>, Option<PeerCredentials>),
+    ) -> io::Result<(OwnedFd, OwnedFd)> {
+        let fits =
+            |known: &TemporaryListener| (known.kind, known.name.as_slice(), known.server) == (kind, name, server);
+        let listener = match self.temporary.take().filter(fits) {
+            Some(listener) => listener,
+            None => {
+                let socket = socket::socket(libc::AF_UNIX, kind, 0)?;
+                let scratch = bind_in_scratch(&self.roots, socket.as_fd(), name, None)?;
+                self.callers.listen(server, socket.as_fd(), 1)?;
+                TemporaryListener { kind, name: name.to_vec(), server, socket, scratch }
+            }
+        };
+        let socket = socket::socket(libc::AF_UNIX, kind, 0)?;
+        if let Some(name) = client_name {
+            bind_in_scratch(&self.roots, socket.as_fd(), name, None)?;
+        }
+        self.callers.connect(client, socket.as_fd(), name, listener.scratch.as_ref())?;
+        let accepted = socket::accept(listener.socket.as_fd())?;
+        self.temporary = Some(listener);
+        Ok((socket, accepted))
     }
 
     fn listening(&mut self, index: usize) -> io::Result<()> {
@@ -277,27 +323,31 @@ impl Builder<'_> {
         let UnixState::Listening { backlog, waiting } = &image.state else { return Ok(()) };
         let fd = socket::socket(libc::AF_UNIX, image.kind, 0)?;
         self.bind(index, fd.as_fd())?;
-        let user = image.peer_credentials.map(|(uid, gid, _)| (uid, gid));
         let backlog = i32::try_from(*backlog).unwrap_or(i32::MAX);
         let unread: Vec<_> = waiting.iter().map(|client| Unaccepted::of(Some(*client))).collect();
         let waiting = if image.unaccepted.is_empty() { &unread } else { &image.unaccepted };
-        // Clients get SO_PEERCRED from the user that calls listen(2).
-        as_user(user, || socket::listen(fd.as_fd(), i32::MAX))?;
+        if !waiting.is_empty() {
+            self.callers.listen(image.peer_credentials, fd.as_fd(), i32::MAX)?;
+        }
         for connection in waiting {
             let client = connection.client.map(|client| client as usize);
             let socket = socket::socket(libc::AF_UNIX, image.kind | libc::SOCK_NONBLOCK, 0)?;
             if let Some(client) = client.filter(|client| self.address(*client).is_some()) {
                 self.bind(client, socket.as_fd())?;
             }
+            if let Some(name) = &connection.closed_name {
+                name_closed(&self.roots, socket.as_fd(), name)?;
+            }
             let address = self.address(index).ok_or_else(|| broken("a listener without a name"))?;
-            self.with_address_root(index, || as_user(connection.user, || socket::connect(socket.as_fd(), address)))?;
+            let scratch = self.bound.get(&index).map(|scratch| &self.scratches[*scratch]);
+            self.callers.connect(connection.credentials(), socket.as_fd(), address, scratch)?;
             large_send_buffer(socket.as_fd())?;
-            self.fill(socket.as_fd(), &connection.queue)?;
+            self.fill(socket.as_fd(), None, &connection.queue)?;
             if let Some(client) = client {
                 self.made.insert(client, socket);
             }
         }
-        as_user(user, || socket::listen(fd.as_fd(), backlog))?;
+        self.callers.listen(image.peer_credentials, fd.as_fd(), backlog)?;
         self.made.insert(index, fd);
         Ok(())
     }
@@ -391,8 +441,14 @@ impl Builder<'_> {
         message.files.iter().map(file).collect()
     }
 
-    fn fill(&self, from: BorrowedFd<'_>, queue: &[UnixMessage]) -> io::Result<()> {
-        queue.iter().try_for_each(|message| send(from, message, self.pid_of, &self.files(message)?))
+    /// Fills the queue of `to`, which is `None` if it hasn't been accepted.
+    fn fill(&self, from: BorrowedFd<'_>, to: Option<BorrowedFd<'_>>, queue: &[UnixMessage]) -> io::Result<()> {
+        queue.iter().try_for_each(|message| match to {
+            Some(to) if message.is_urgent && message.data.is_empty() => {
+                socket::unix::send_urgent(from, 0).and_then(|()| socket::discard_urgent(to))
+            }
+            _ => send(from, message, self.pid_of, &self.files(message)?),
+        })
     }
 
     /// Binds a socket to its name.
@@ -438,14 +494,10 @@ pub(crate) fn send(
     mut files: &[RawFd],
 ) -> io::Result<()> {
     let mut rest: &[u8] = &message.data;
+    let flags = if message.is_urgent { libc::MSG_OOB } else { 0 };
     loop {
-        let sent = socket::send_as_with_descriptors(
-            from,
-            rest,
-            &[],
-            credentials(message, pid_of),
-            std::mem::take(&mut files),
-        )?;
+        let (sender, files) = (credentials(message, pid_of), std::mem::take(&mut files));
+        let sent = socket::send_as_with_flags(from, rest, &[], sender, files, flags)?;
         rest = &rest[sent.min(rest.len())..];
         if rest.is_empty() {
             return Ok(());
@@ -453,42 +505,12 @@ pub(crate) fn send(
     }
 }
 
-/// Creates a client and an accepted socket through a temporary listener with this name.
-fn connect_to(
-    roots: &Roots,
-    kind: i32,
-    name: &[u8],
-    client_name: Option<&[u8]>,
-    listener_user: Option<(u32, u32)>,
-    client_user: Option<(u32, u32)>,
-) -> io::Result<(OwnedFd, OwnedFd)> {
-    let listener = socket::socket(libc::AF_UNIX, kind, 0)?;
-    let client = socket::socket(libc::AF_UNIX, kind, 0)?;
-    let scratch = bind_in_scratch(roots, listener.as_fd(), name, None)?;
-    let client_scratch = match client_name {
-        Some(name) => bind_in_scratch(roots, client.as_fd(), name, None)?,
-        None => None,
-    };
-    as_user(listener_user, || socket::listen(listener.as_fd(), 1))?;
-    let connect = || as_user(client_user, || socket::connect(client.as_fd(), name));
-    match &scratch {
-        Some(scratch) => with_root(scratch, connect)?,
-        None => connect()?,
+/// Names the client of a pending connection that is about to be closed, unless another socket has taken that name.
+pub(crate) fn name_closed(roots: &Roots, fd: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
+    match bind_in_scratch(roots, fd, name, None) {
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(()),
+        other => other.map(drop),
     }
-    let server = socket::accept(listener.as_fd())?;
-    drop((scratch, client_scratch));
-    Ok((client, server))
-}
-
-/// Runs `work` as another user, so that SO_PEERCRED reports that user.
-pub(crate) fn as_user<T>(user: Option<(u32, u32)>, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    let Some((uid, gid)) = user.filter(|user| *user != (0, 0) && user.0 != u32::MAX) else { return work() };
-    fd::set_thread_identity(uid, gid)?;
-    // Keep root's file access: the user may have reached the socket file through a group, or before a chmod.
-    fd::set_fsuid_root();
-    let result = work();
-    fd::set_thread_identity(0, 0)?;
-    result
 }
 
 /// Enlarges the send buffer so that the whole queue fits. The original size is restored last.
@@ -535,7 +557,7 @@ mod tests {
     fn sockets_of_one_directory_share_a_scratch_directory() {
         let directory = tempfile::tempdir().expect("a directory");
         let images: Vec<UnixImage> = ["a", "b", "c"].map(|name| listener(directory.path(), name)).into();
-        let mut made = make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("restore");
+        let mut made = make(&images, &|_| None, Callers::default(), Pairs::new(), Reconnected::new()).expect("restore");
         let scratch = names_in(directory.path());
         assert_matches!(&scratch[..], [one] if one.starts_with(".migd-"), "{scratch:?}");
         made.scratches.publish(&[]).expect("the names are free");
@@ -550,7 +572,13 @@ mod tests {
         for names in [["a", "a/b"], ["a/b", "a"]] {
             let mut images: Vec<UnixImage> = names.map(|name| listener(directory.path(), name)).into();
             images.iter_mut().filter_map(|image| image.name.as_mut()).for_each(|name| name.file = None);
-            assert_eq!(make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("restore").sockets.len(), 2);
+            assert_eq!(
+                make(&images, &|_| None, Callers::default(), Pairs::new(), Reconnected::new())
+                    .expect("restore")
+                    .sockets
+                    .len(),
+                2
+            );
         }
     }
 
@@ -558,7 +586,7 @@ mod tests {
     fn unpublished_sockets_leave_no_files() {
         let directory = tempfile::tempdir().expect("a directory");
         let images: Vec<UnixImage> = ["a", "b"].map(|name| listener(directory.path(), name)).into();
-        drop(make(&images, &|_| None, Pairs::new(), Reconnected::new()).expect("restore"));
+        drop(make(&images, &|_| None, Callers::default(), Pairs::new(), Reconnected::new()).expect("restore"));
         assert_eq!(names_in(directory.path()), [""; 0]);
     }
 }

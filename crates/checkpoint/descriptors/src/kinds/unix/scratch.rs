@@ -96,7 +96,7 @@ impl Drop for Root {
 /// All sockets in one directory share a scratch directory: rmdir takes milliseconds on some file systems, and a server
 /// may listen on dozens of paths.
 #[derive(Debug, Default)]
-pub(super) struct Roots(RefCell<Vec<(Option<PathBuf>, Arc<Root>)>>);
+pub(crate) struct Roots(RefCell<Vec<(Option<PathBuf>, Arc<Root>)>>);
 
 impl Roots {
     /// Reserves the path `below` in a scratch directory.
@@ -153,6 +153,11 @@ struct Place {
 impl Scratch {
     fn file(&self) -> PathBuf {
         Path::new(&self.root.name).join(&self.below)
+    }
+
+    /// The scratch directory, and the file's path relative to it.
+    pub fn location(&self) -> io::Result<(OwnedFd, &[u8])> {
+        Ok((self.root.directory()?, self.below.as_os_str().as_bytes()))
     }
 
     fn claim<T>(&self, place: &Place, work: impl FnOnce(SocketPath<'_>) -> io::Result<T>) -> Result<T> {

@@ -65,6 +65,10 @@ impl Cause {
                 ("landlock", remedy("wait until the process exits, or restart it with Landlock disabled"))
             }
             Cause::PrivateKeys => ("private_keys", remedy("have the program keep its keys in memory or in a file")),
+            Cause::SessionKeys => (
+                "session_keys",
+                remedy("have the program keep its keys in memory or in a file, such as a FILE: cache of Kerberos"),
+            ),
             Cause::ApparmorHat { .. } => ("apparmor_hat", Restart),
             Cause::ApparmorTransition { .. } => ("apparmor_transition", Retry),
             Cause::SelinuxContext { .. } => ("selinux_context", Restart),
@@ -98,6 +102,10 @@ impl Cause {
                 let reset = format!("sh -c \"{command}-save -t {table} | {only_policies} | {command}-restore\"");
                 ("firewall_rules", enter(host_pid, "-n", reset))
             }
+            Cause::TrafficControl { device, qdisc, host_pid } => {
+                let delete = format!("tc qdisc delete dev {} {}", ShellWord(device), ShellWord(qdisc));
+                ("traffic_control", enter(host_pid, "-n", delete))
+            }
             Cause::IpsecPolicy => ("ipsec_policy", Restart),
             Cause::MountedByJob { path, host_pid } => {
                 ("mounted_by_job", enter(host_pid, "-m -p", format!("umount {}", ShellWord(path))))
@@ -105,6 +113,9 @@ impl Cause {
             Cause::MountLost => ("mount_lost", Restart),
             Cause::PrivateMount { .. } => {
                 ("private_mount", remedy("mount the file system on both nodes before the job starts"))
+            }
+            Cause::NamedNamespace { .. } => {
+                ("named_namespace", remedy("have the program unmount it, as `ip netns delete` does"))
             }
             Cause::PrivateTmpfsTooLarge { .. } => (
                 "private_tmpfs_too_large",
@@ -151,6 +162,7 @@ impl Cause {
 
             Cause::IoUring => ("io_uring", no_io_uring()),
             Cause::UnsupportedDescriptor { .. } => ("unsupported_descriptor", Restart),
+            Cause::KernelStateUnreadable { .. } => ("kernel_state_unreadable", close()),
             Cause::DescriptorChanged => ("descriptor_changed", Retry),
             Cause::PidfdOutside { .. } => ("pidfd_outside", close()),
             Cause::UnusedNamespace { .. } => ("unused_namespace", close()),
@@ -191,6 +203,8 @@ impl Cause {
             Cause::UnixClientConnecting { .. } => ("unix_client_connecting", Retry),
             Cause::UnixDescriptorsUnaccepted { .. } => ("unix_descriptors_unaccepted", Retry),
             Cause::UnixConnectionUnaccepted => ("unix_connection_unaccepted", Retry),
+            Cause::UrgentByteUnread => ("urgent_byte_unread", Retry),
+            Cause::EmptyMessageUnread => ("empty_message_unread", Retry),
             Cause::UnixSocketInherited => ("unix_socket_inherited", close()),
             Cause::KernelTcpSocket => ("kernel_tcp_socket", close()),
             Cause::SocketInUnusedNetwork => ("socket_in_unused_network", close()),

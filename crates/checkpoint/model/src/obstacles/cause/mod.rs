@@ -40,6 +40,8 @@ pub enum Cause {
     Landlock,
     #[error("it has keys in its process or thread keyring, which can't be migrated")]
     PrivateKeys,
+    #[error("it has keys in its session keyring, which can't be migrated")]
+    SessionKeys,
     #[error("it is in the AppArmor hat {label}, and the kernel doesn't expose the token for leaving it")]
     ApparmorHat { label: String },
     #[error("it is about to execute a program under the AppArmor profile {label}")]
@@ -78,6 +80,8 @@ pub enum Cause {
     FirewallRules { table: String, host_pid: i32 },
     #[error("the job has added {command} rules (table {table}), which can't be migrated")]
     LegacyFirewallRules { command: &'static str, table: String, host_pid: i32 },
+    #[error("the job has added tc rules to {device}, which can't be migrated")]
+    TrafficControl { device: String, qdisc: String, host_pid: i32 },
     #[error("the job has an IPsec policy, which can't be migrated; its packets would be sent unencrypted")]
     IpsecPolicy,
     #[error("the job has mounted this file system, which can't be migrated")]
@@ -86,6 +90,10 @@ pub enum Cause {
     MountLost,
     #[error("the {kind} file system ({device}) is mounted only in the process's own mount namespace")]
     PrivateMount { kind: String, device: String },
+    #[error(
+        "it names a {kind} namespace that can't be recreated; only network, UTS and IPC namespaces with a process can"
+    )]
+    NamedNamespace { kind: String },
     #[error("its private tmpfs mounts hold {} MB in files that aren't memory-mapped; the limit is {} MB", .bytes >> 20, .limit_bytes >> 20)]
     PrivateTmpfsTooLarge { bytes: u64, limit_bytes: u64 },
 
@@ -134,6 +142,8 @@ pub enum Cause {
     IoUring,
     #[error("{kind}, which can't be migrated")]
     UnsupportedDescriptor { kind: String },
+    #[error("it may have {state}, which migd can't read from this kernel ({error})")]
+    KernelStateUnreadable { state: &'static str, error: String },
     #[error("the descriptor changed while it was being examined")]
     DescriptorChanged,
     #[error("pidfd of process {host_pid}, which is outside the job")]
@@ -184,6 +194,10 @@ pub enum Cause {
     UnixDescriptorsUnaccepted { listener: UnixAddress, client: u64 },
     #[error("unix socket with a connection that its server hasn't accepted yet")]
     UnixConnectionUnaccepted,
+    #[error("unix socket with an unread urgent byte, whose position migd can't read from this kernel")]
+    UrgentByteUnread,
+    #[error("socket with an unread empty message that was already peeked at, which the kernel doesn't show again")]
+    EmptyMessageUnread,
     #[error("stream to journald whose header journald hasn't read yet")]
     JournalStreamStarting,
     #[error("unix socket that was created outside the job")]

@@ -45,8 +45,8 @@ impl KernelMemory {
 
     /// Reads a member of the structure at `base`.
     pub fn field(&self, base: u64, field: Field) -> io::Result<u64> {
-        let bytes = self.bytes(base.wrapping_add(field.offset() as u64), field.len())?;
-        Ok(bytes.iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte)))
+        let (alone, len) = field.alone();
+        Ok(alone.read(&self.bytes(base.wrapping_add(field.offset() as u64), len)?))
     }
 
     pub fn bytes(&self, address: u64, len: usize) -> io::Result<Vec<u8>> {

@@ -64,15 +64,21 @@ impl Netlink {
         self.exchange(request, |_, _| {})
     }
 
-    /// The kinds of the qdiscs that were added to any device. Default qdiscs have no handle, and aren't listed.
+    /// The topmost qdiscs that were added to any device: its index, and the word by which tc(8) deletes the qdisc.
+    /// Default qdiscs have no handle, and aren't listed.
     ///
     /// # Errors
     /// The kernel's netlink error.
-    pub fn added_qdiscs(&mut self) -> io::Result<Vec<String>> {
+    pub fn added_qdiscs(&mut self) -> io::Result<Vec<(u32, String)>> {
+        let added = |body: &[u8]| match (word(body, 4)?, word(body, 8)?, word(body, 12)?) {
+            (_, 0, _) => None,
+            (device, _, TC_H_ROOT) => Some((device, "root".to_owned())),
+            (device, _, TC_H_CLSACT) => Some((device, parse_kind(body)?.1)),
+            _ => None,
+        };
         let mut found = Vec::new();
-        self.exchange(Request::new(libc::RTM_GETQDISC, NLM_F_DUMP, &message(0, 0, 0, 0)), |_, body| {
-            found.extend(parse_kind(body).filter(|_| word(body, 8) != Some(0)).map(|(_, kind)| kind));
-        })?;
+        let request = Request::new(libc::RTM_GETQDISC, NLM_F_DUMP, &message(0, 0, 0, 0));
+        self.exchange(request, |_, body| found.extend(added(body)))?;
         Ok(found)
     }
 
