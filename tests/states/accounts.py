@@ -141,12 +141,13 @@ def start_times():
     time.sleep(0.03)
     child, zombie, thread = fork(pause_for_ever), fork(lambda: None), busy_thread()
     tasks = [(1,), ("self",), ("thread-self",), (child,), (zombie,), ("self", thread.native_id)]
-    before, opened = [stat(*task)[START_TIME] for task in tasks], open(f"/proc/{child}/stat", "rb", buffering=0)
+    before = [stat(*task)[START_TIME] for task in tasks]
+    opened = os.open(f"/proc/{child}/stat", os.O_RDONLY)
     yield
     print([stat(*task)[START_TIME] for task in tasks] == before)
     os.kill(child, signal.SIGSTOP)
     print(until(lambda: stat(child)[0] == "T"))
-    fields = os.pread(opened.fileno(), 4096, 0).rpartition(b")")[2].decode().split()
+    fields = os.pread(opened, 4096, 0).rpartition(b")")[2].decode().split()
     print(fields[0], fields[START_TIME] == before[3])
     os.kill(child, signal.SIGKILL)
     os.waitpid(child, 0)
