@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, BufReader};
-use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -14,9 +14,9 @@ use checkpoint_descriptors::{Known, NodeConnections, Prepared, Restorer};
 use checkpoint_model::deadline::Deadline;
 use checkpoint_model::image::descriptors::{Kind, OpenFile, TreeDescriptors};
 use checkpoint_sandbox::files::hard_links::LinkFinder;
-use sys::Pid;
 use sys::inject::{Region, Results, SyscallBatch};
 use sys::ptrace::{Seized, Stopped};
+use sys::{Pid, libc};
 
 /// A temporary directory.
 pub struct Directory(PathBuf);
@@ -225,8 +225,12 @@ impl SyscallInjector for Tree {
         Ok(batch.run(stopped, *region)?)
     }
 
-    fn import(&mut self, _: u32, _: BorrowedFd<'_>) -> io::Result<RawFd> {
-        Err(io::ErrorKind::Unsupported.into())
+    fn import(&mut self, process: u32, descriptor: BorrowedFd<'_>) -> io::Result<RawFd> {
+        let mut batch = SyscallBatch::new();
+        let test = batch.require(libc::SYS_pidfd_open, &[std::process::id().into(), 0.into()]);
+        let copy = batch.require(libc::SYS_pidfd_getfd, &[test.into(), descriptor.as_raw_fd().into(), 0.into()]);
+        batch.require(libc::SYS_close, &[test.into()]);
+        RawFd::try_from(self.run(process, &batch)?.raw(copy)).map_err(io::Error::other)
     }
 }
 
