@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::image::accounts::TICK_NS;
+/// The length of a clock tick: `USER_HZ` is always 100.
+pub const TICK_NS: i64 = 10_000_000;
 
 /// Clock readings inside the job's time namespace, in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,7 +18,6 @@
 //! | `obstacles` | reasons why a job can't migrate |
 //! | `stored` | the encoded form of an offer |
 //! | [`process`] | dump and restore of processes and threads |
-//! | [`accounting`] | keeps their start times and resource usage |
 //! | [`trapped`] | executes the system calls whose results a migration would change |
 //! | [`throttle`] | slows down threads that dirty memory faster than it is copied |
 //! | [`files`] | paths that the job needs on the target, and its tmpfs mounts |
@@ -29,7 +28,6 @@
 //! A ptrace tracer is a thread, so every call on a [`Source`] or [`Target`], including its drop, must come from the
 //! thread that created it. No other code in the calling process may reap children with `waitpid(-1)`.
 
-pub mod accounting;
 pub mod files;
 mod obstacles;
 mod pause_heap;

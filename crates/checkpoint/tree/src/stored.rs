@@ -16,10 +16,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_bytes::ByteBuf;
 use sys::process::XstateComponent;
 
-use crate::accounting::OfferedCode;
 use crate::files::tmpfs::OfferedTmpfs;
 use crate::preflight::machine::Machine;
 use crate::preflight::offer::{Offer, ProcessSummary, Settled};
+use crate::process::accounting::OfferedCode;
 
 #[derive(Serialize, Deserialize)]
 struct StoredOffer {

@@ -3,8 +3,6 @@
 use serde::{Deserialize, Serialize};
 use sys::proc::Counters;
 
-/// The length of a clock tick: `USER_HZ` is always 100.
-pub const TICK_NS: i64 = 10_000_000;
 const TICK_US: u64 = 10_000;
 
 /// The account of a thread or of a whole process.

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use sys::proc::{Proc, Task};
 use sys::{Pid, libc};
 
-use super::partial_syscalls::Header;
+use super::message_header::Header;
 
 /// See the module documentation.
 #[derive(Clone, Debug, Default)]

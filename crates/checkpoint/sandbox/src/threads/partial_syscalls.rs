@@ -19,11 +19,12 @@ use std::os::fd::AsFd;
 
 use checkpoint_model::job::REGION_AT;
 use sys::inject::{Region, SyscallBatch};
-use sys::memory::vm::{self, Memory, Remote};
+use sys::memory::vm::{self, Memory};
 use sys::ptrace::{Register, Registers, Stopped};
 use sys::{Pid, fd, libc, process, socket};
 
 use super::control_buffers::ControlBuffers;
+use super::message_header::{Header, MSG_CONTROL, MSG_CONTROLLEN, MSG_FLAGS, MSG_IOV, MSG_IOVLEN};
 use super::timed_syscalls::CALL_BYTES;
 use crate::terminals;
 
@@ -44,52 +45,8 @@ const MESSAGE: u64 = 48;
 /// The address to which the slot copies `msg_controllen` and `msg_flags` of its message.
 const RESULTS_ADDRESS: u64 = 104;
 const IOVECS: u64 = 112;
-/// The size of `struct iovec`, and offsets in `struct msghdr`.
+/// The size of `struct iovec`.
 const IOVEC_BYTES: u64 = 16;
-const MSG_IOV: u64 = 16;
-const MSG_IOVLEN: u64 = 24;
-const MSG_CONTROL: u64 = 32;
-const MSG_CONTROLLEN: u64 = 40;
-const MSG_FLAGS: u64 = 48;
-
-/// A `struct msghdr` in a process.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Header {
-    address: u64,
-    iovecs: (u64, u64),
-    pub control: u64,
-    control_bytes: u64,
-    flags: u64,
-}
-
-impl Header {
-    pub fn read(pid: Pid, address: u64) -> io::Result<Header> {
-        let mut bytes = [0; size_of::<libc::msghdr>()];
-        read(pid, address, &mut bytes)?;
-        let [list, count, control, control_bytes, flags] =
-            [MSG_IOV, MSG_IOVLEN, MSG_CONTROL, MSG_CONTROLLEN, MSG_FLAGS]
-                .map(|at| u64::from_ne_bytes(bytes.as_chunks().0[at as usize / 8]));
-        Ok(Header { address, iovecs: (list, count), control, control_bytes, flags })
-    }
-
-    /// Whether the call has received descriptors, or has had no room for them. Linux ends it then, even with
-    /// `MSG_WAITALL`.
-    fn has_descriptors(&self, pid: Pid) -> io::Result<bool> {
-        const SCM_PIDFD: i32 = 4;
-        let mut control = vec![0; self.control_bytes.min(PAGE) as usize];
-        read(pid, self.control, &mut control)?;
-        let kinds = [libc::SCM_RIGHTS, SCM_PIDFD].map(|kind| [libc::SOL_SOCKET, kind].map(i32::to_ne_bytes));
-        let mut rest = control.as_chunks::<8>().0;
-        // `struct cmsghdr` has the message's length, and then its level and type.
-        while let [length, kind, ..] = rest {
-            if kinds.iter().any(|wanted| wanted.as_flattened() == kind) {
-                return Ok(true);
-            }
-            rest = rest.get(usize::from_ne_bytes(*length).div_ceil(8).max(2)..).unwrap_or_default();
-        }
-        Ok(self.flags & libc::MSG_CTRUNC as u64 != 0)
-    }
-}
 
 /// The remainder of a partial call.
 #[derive(Debug)]
@@ -212,7 +169,7 @@ fn iovecs_left(pid: Pid, list: u64, count: u64, done: u64) -> io::Result<Option<
         return Ok(None);
     };
     let mut bytes = vec![0; count * IOVEC_BYTES as usize];
-    read(pid, list, &mut bytes)?;
+    vm::read_exact(pid, list, &mut bytes)?;
     let words = bytes.as_chunks::<8>().0.iter().map(|word| u64::from_ne_bytes(*word));
     let words: Vec<u64> = words.collect();
     let mut iovecs: VecDeque<(u64, u64)> =
@@ -263,7 +220,7 @@ fn find_slots(pid: Pid) -> io::Result<Vec<Slot>> {
         let is_candidate =
             mapping.execute && !mapping.write && mapping.inode == 0 && mapping.end - mapping.start == PAGE;
         let mut found = [0; (SLOTS * CODE_BYTES) as usize];
-        if is_candidate && read(pid, mapping.start, &mut found).is_ok() {
+        if is_candidate && vm::read_exact(pid, mapping.start, &mut found).is_ok() {
             let same = pages.iter().filter(|(_, page)| *page == found);
             all.extend(same.flat_map(|(bytes, _)| slots(mapping.start, *bytes)));
         }
@@ -338,17 +295,9 @@ fn slot_code(code: u64, data: u64) -> [u8; CODE_BYTES as usize] {
     std::array::from_fn(|index| bytes[index])
 }
 
-fn read(pid: Pid, address: u64, buffer: &mut [u8]) -> io::Result<()> {
-    let length = buffer.len();
-    match vm::read_vectored(pid, buffer, &[Remote { address, length }])? {
-        read if read == length => Ok(()),
-        _ => Err(io::Error::from_raw_os_error(libc::EFAULT)),
-    }
-}
-
 fn read_word(pid: Pid, address: u64) -> io::Result<u64> {
     let mut word = [0; 8];
-    read(pid, address, &mut word).map(|()| u64::from_ne_bytes(word))
+    vm::read_exact(pid, address, &mut word).map(|()| u64::from_ne_bytes(word))
 }
 
 fn write(pid: Pid, address: u64, data: &[u8]) -> io::Result<()> {

@@ -3,7 +3,8 @@
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use checkpoint_model::image::accounts::{Account, IoCounters, ResourceUsage, TICK_NS};
+use checkpoint_model::clocks::TICK_NS;
+use checkpoint_model::image::accounts::{Account, IoCounters, ResourceUsage};
 use rustc_hash::FxHashMap;
 use sys::libc;
 

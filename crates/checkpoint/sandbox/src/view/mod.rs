@@ -8,10 +8,10 @@ use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use checkpoint_model::clocks::{ClockOffsets, Clocks};
+use checkpoint_model::clocks::{ClockOffsets, Clocks, TICK_NS};
 use checkpoint_model::cpus::CpuSet;
 use checkpoint_model::error::{Error, Result};
-use checkpoint_model::image::accounts::{Account, ResourceUsage, TICK_NS};
+use checkpoint_model::image::accounts::{Account, ResourceUsage};
 use checkpoint_model::job::{INIT, TrackedProcess};
 use checkpoint_model::parallel;
 use sys::Pid;

@@ -166,7 +166,7 @@ fn machine_mismatches(offer: &Offer, chooses_timer_ids: bool) -> Vec<Mismatch> {
         mismatches.push(Mismatch::TimerId { id: offer.timer_ids - 1, kernel: own.kernel });
     }
     // A start time identifies a process only for another one.
-    if offer.code.is_some() && offer.processes.len() > 1 && !crate::accounting::has_fuse() {
+    if offer.code.is_some() && offer.processes.len() > 1 && !crate::process::accounting::has_fuse() {
         mismatches.push(Mismatch::Fuse);
     }
     if let Some(labels) = &offer.labels {

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::process::XstateComponent;
 
-use crate::accounting::OfferedCode;
 use crate::files::tmpfs::OfferedTmpfs;
 use crate::preflight::machine::Machine;
+use crate::process::accounting::OfferedCode;
 
 /// The total size of files in read-only shared mappings that a checkpoint stores. This is meant for system caches, not
 /// for a job's data.

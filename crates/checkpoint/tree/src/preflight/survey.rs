@@ -25,11 +25,11 @@ use sys::memory::vm;
 use sys::proc::{Stat, Status, Task};
 use sys::{Pid, libc};
 
-use crate::accounting::OfferedCode;
 use crate::files::tmpfs::dump;
 use crate::preflight::limits;
 use crate::preflight::machine::{self, Machine};
 use crate::preflight::offer::{Offer, ProcessSummary};
+use crate::process::accounting::OfferedCode;
 use crate::process::lineage::Lineage;
 use crate::process::unshared::{self, ThreadNamespaces};
 

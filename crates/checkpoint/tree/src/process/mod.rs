@@ -11,11 +11,13 @@
 //! | `early_filter` | installs a common seccomp profile on the target during pre-copy |
 //! | `early_threads` | creates threads on the target during pre-copy |
 //! | `restore` | restores a process into its stub |
+//! | [`accounting`] | keeps the start times and the resource usage |
 //! | `exited` | recreates file descriptors that refer to exited processes |
 //! | [`state`] | kinds of kernel state that need special handling |
 //! | `terminals` | recreates terminals, including controlling ones |
 //! | `unshared` | UTS, IPC, cgroup and network namespaces |
 
+pub mod accounting;
 pub(crate) mod dump;
 pub(crate) mod early_filter;
 pub(crate) mod early_threads;

@@ -30,7 +30,7 @@ use sys::proc::{Stat, Task};
 
 use super::frozen::{SourceInjector, install_regions, query_all};
 use super::{Source, WithCloneAttributes};
-use crate::accounting;
+use crate::process::accounting;
 use crate::process::dump::{self, Reader};
 use crate::process::state::seccomp::Filters;
 use crate::process::state::{posix_timers, semaphore_undo};

@@ -42,11 +42,11 @@ use sys::helper_thread::Spare;
 use sys::libc;
 use sys::process::XstateComponent;
 
-use crate::accounting::{self, Covers, Redirects};
 use crate::files::tmpfs::restore::TargetTmpfs;
 use crate::pause_heap::ItemCounts;
 use crate::preflight::admission::{self, MappedFiles};
 use crate::preflight::offer::Offer;
+use crate::process::accounting::{self, Covers, Redirects};
 use crate::process::early_filter;
 use crate::process::restore::signal_actions::EarlyActions;
 use crate::process::restore::sleepers::{self, EarlyImages};

@@ -21,7 +21,7 @@ use sys::process::PidNamespace;
 use sys::process::seccomp::{self, ARCH_X86_64, Action, Assembler, Listener, Notification, Program};
 use sys::{Pid, libc};
 
-use crate::accounting::OfferedCode;
+use crate::process::accounting::OfferedCode;
 
 /// The calls that one sandbox traps.
 #[derive(Clone, Debug)]

@@ -1,4 +1,5 @@
-//! Executes the system calls for the usage that aren't redirected by [`crate::accounting`], such as those of Go programs.
+//! Executes the system calls for the usage that aren't redirected by [`crate::process::accounting`], such as those
+//! of Go programs.
 //!
 //! Linux doesn't let a supervisor change a call's result, so it is put together from `/proc`. The division into user and
 //! system time is then exact only to a clock tick.
@@ -15,7 +16,7 @@ use sys::process::usage_routine;
 use sys::{Pid, libc};
 
 use super::Job;
-use crate::accounting::{self, CALLS, OfferedCode, REGION_BITS, ROUTINE};
+use crate::process::accounting::{self, CALLS, OfferedCode, REGION_BITS, ROUTINE};
 
 /// With more regions than this, the filter selects all addresses.
 const REGIONS_MAX: usize = 256;

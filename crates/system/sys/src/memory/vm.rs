@@ -59,6 +59,18 @@ pub fn read_vectored(pid: Pid, local: &mut [u8], remote: &[Remote]) -> io::Resul
     transferred(result)
 }
 
+/// Fills `buffer` from an address that the process itself can read.
+///
+/// # Errors
+/// `EFAULT` if it can't read all of it, and as [`read_vectored`].
+pub fn read_exact(pid: Pid, address: u64, buffer: &mut [u8]) -> io::Result<()> {
+    let length = buffer.len();
+    match read_vectored(pid, buffer, &[Remote { address, length }])? {
+        read if read == length => Ok(()),
+        _ => Err(io::Error::from_raw_os_error(libc::EFAULT)),
+    }
+}
+
 /// Writes the slices to their addresses with one system call (so at most [`MAX_SEGMENTS`] of them).
 ///
 /// Returns the number of bytes written. If there are fewer than given (even none), the next page is not mapped or not

@@ -33,7 +33,7 @@ use sys::inject::Region;
 use sys::proc::{Stat, Status, Task, Timer};
 use sys::{fd, libc};
 
-use crate::accounting;
+use crate::process::accounting;
 use crate::process::state::ldt;
 use crate::process::state::seccomp::Filters;
 use crate::process::unshared::{self, DumpedNamespaces};

@@ -208,26 +208,6 @@ async fn prepare_files(
         .await?)
 }
 
-/// The obstacle to checkpointing a job that depends on the identity of a file in memory, which no restore keeps.
-///
-/// # Errors
-/// If the job's shim doesn't respond.
-pub(crate) async fn identity_obstacle(
-    node: &Arc<MigrationContext>,
-    job: &LocalJob,
-) -> Result<Option<Obstacle>, ApiError> {
-    let (storage, root, name) = (job.storage(), JobRoot::of(job).await?, &job.file.spec.name);
-    let found = attach::blocking(&node.storage, move |_| Ok(snapshot::unrestorable(&storage, root))).await?;
-    Ok(found.map(|file| {
-        let message =
-            format!("the job depends on the identity of {file}, which is in a tmpfs and would change in a restore");
-        Obstacle::new("file_identity", message).remedy(format!(
-            "keep the file in a managed volume: migd run -v NAME:DIR ...; or accept the risk: migd checkpoint {name} \
-             -o {name}.checkpoint --ignore-file-identity"
-        ))
-    }))
-}
-
 /// Records the state of the volumes and `files` of a job that is paused for a checkpoint.
 ///
 /// # Errors

@@ -458,7 +458,7 @@ impl Migration<'_> {
         if let Some(obstacle) = checkpoint_link::obstacle(self.job, &record) {
             return Ok(MigrationOutcome::refused(vec![obstacle]));
         }
-        if !ignores_identity && let Some(obstacle) = super::checkpoints::identity_obstacle(self.node, self.job).await? {
+        if !ignores_identity && let Some(obstacle) = checkpoint_link::identity_obstacle(self.node, self.job).await? {
             return Ok(MigrationOutcome::refused(vec![obstacle]));
         }
         self.end_writers().await?;

@@ -19,7 +19,8 @@ mod redirects;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use checkpoint_model::image::accounts::{Account, IoCounters, ProcessAccount, TICK_NS};
+use checkpoint_model::clocks::TICK_NS;
+use checkpoint_model::image::accounts::{Account, IoCounters, ProcessAccount};
 use checkpoint_model::image::{ProcessState, TreeImage};
 use checkpoint_model::job::INIT;
 use checkpoint_sandbox::view::SandboxView;

@@ -19,8 +19,9 @@ use std::os::unix::fs::FileExt;
 use std::sync::LazyLock;
 
 use checkpoint_memory::vdso;
+use checkpoint_model::clocks::TICK_NS;
 use checkpoint_model::error::{Error, Result};
-use checkpoint_model::image::accounts::{ProcessAccount, ResourceUsage, TICK_NS};
+use checkpoint_model::image::accounts::{ProcessAccount, ResourceUsage};
 use checkpoint_model::image::layout::{Area, AreaFlags, Backing, Layout, ProcessLayout, Protection};
 use checkpoint_model::image::{Filter, LiveProcess, TreeImage};
 use checkpoint_model::parallel;
