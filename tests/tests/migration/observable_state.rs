@@ -201,18 +201,55 @@ fn tc_rules_prevent_a_migration_until_the_remedy_is_applied(fixture: &Fixture) {
     }
 }
 
-fn private_keys_prevent_a_migration_and_others_cause_a_warning(fixture: &Fixture) {
-    let mut job = Python::start(fixture, "A", "job", &[]);
-    // Keys are machine-wide, so the job has a user of its own. It also joins a new session keyring.
-    job.run("libc = ctypes.CDLL(None); os.setuid(54321); libc.syscall(250, 1, None)");
+fn the_keys_that_a_job_uses_prevent_its_migration(fixture: &Fixture) {
+    let [mut job, mut other] = ["job", "other"].map(|name| Python::start(fixture, "A", name, &[]));
+    // Keys are machine-wide, so the jobs have a user of their own. They also join new session keyrings.
+    for one in [&mut job, &mut other] {
+        one.run("libc = ctypes.CDLL(None); os.setuid(54321); libc.syscall(250, 1, None)");
+    }
     job.run("for keyring in -2, -3: assert libc.syscall(248, b'user', b'name', b'x', 1, keyring) > 0");
     assert_says(&expect(fixture, "A", &["move", "job", "B"], 3), &["process or thread keyring"]);
     job.run("libc.syscall(250, 7, -2)  # KEYCTL_CLEAR");
     assert_says(&expect(fixture, "A", &["move", "job", "B"], 3), &["session keyring"]);
     job.run("libc.syscall(250, 7, -3); key = libc.syscall(248, b'user', b'name', b'x', 1, -4)");
-    let said = expect(fixture, "A", &["move", "job", "B"], 0);
+    job.run("libc.syscall(250, 15, key, 60)  # KEYCTL_SET_TIMEOUT");
+    assert_says(&expect(fixture, "A", &["move", "job", "B"], 3), &["keyrings of user 54321"]);
+    let said = expect(fixture, "A", &["move", "other", "B"], 0);
+    assert!(!said.contains("key"), "{said}");
     job.run("libc.syscall(250, 7, -4)");
-    assert_says(&said, &["kernel keys of user 54321"]);
+    wait_until("the kernel has removed the key", || job.run("'user  ' in open('/proc/keys').read()") == "False");
+    fixture.move_job("job", "A", "B");
+}
+
+/// Defines `tracked`, which waits until pre-copy has begun. That takes long until `ballast` is cleared.
+const PRE_COPY: &str = "
+import threading, time
+ballast = [os.urandom(128 << 20)]
+def tracked():
+    while b' uw' not in open('/proc/self/smaps', 'rb').read(): time.sleep(0.01)";
+
+fn a_first_key_that_is_added_during_pre_copy_prevents_the_migration(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
+    job.run(PRE_COPY);
+    job.run("libc = ctypes.CDLL(None); os.setresuid(54322, 54322, 0); libc.prctl(4, 1); libc.syscall(250, 1, None)");
+    job.run("def add(): tracked(), libc.syscall(248, b'user', b'late', b'x', 1, -3), ballast.clear()");
+    job.run("threading.Thread(target=add).start()");
+    assert_says(&expect(fixture, "A", &["move", "job", "B", "--bandwidth", "10MB"], 4), &["session keyring"]);
+    assert_eq!(job.run("libc.syscall(250, 10, -3, b'user', b'late', 0) > 0  # KEYCTL_SEARCH"), "True");
+}
+
+fn a_sysctl_that_the_node_changes_during_pre_copy_is_kept(fixture: &Fixture) {
+    let mut job = Python::start(fixture, "A", "job", &[]);
+    job.run(PRE_COPY);
+    let path = "/proc/sys/net/ipv4/conf/lo/tag";
+    let pid = fixture.job("job").pid.expect("a PID");
+    std::thread::scope(|scope| {
+        scope.spawn(|| expect(fixture, "A", &["move", "job", "B", "--bandwidth", "10MB"], 0));
+        job.run("tracked()");
+        fixture.sh("A", &format!("nsenter -t {pid} -n sh -c 'echo 7 > {path}'"));
+        job.run("ballast.clear()");
+    });
+    assert_eq!(job.run(&format!("int(open('{path}').read())")), "7");
 }
 
 fn legacy_firewall_rules_prevent_a_migration_until_the_remedy_is_applied(fixture: &Fixture) {
@@ -258,7 +295,9 @@ fn state_is_kept_refused_or_reported() {
         a_queued_unix_request_does_not_repeat_the_freeze,
         a_sysctl_that_changes_during_a_migration_is_kept,
         tc_rules_prevent_a_migration_until_the_remedy_is_applied,
-        private_keys_prevent_a_migration_and_others_cause_a_warning,
+        the_keys_that_a_job_uses_prevent_its_migration,
+        a_first_key_that_is_added_during_pre_copy_prevents_the_migration,
+        a_sysctl_that_the_node_changes_during_pre_copy_is_kept,
         legacy_firewall_rules_prevent_a_migration_until_the_remedy_is_applied,
         ipsec_policies_prevent_a_migration,
     );

@@ -413,9 +413,9 @@ impl Job {
 
     /// Identifies the job's fds whose other end is in this shim: its sockets and standard streams.
     pub(super) fn externals(&self) -> Externals {
-        let netplane::Observations { keys: sockets, landlock_calls, .. } = self.plane.observations();
+        let netplane::Observations { keys: sockets, landlock_calls, key_calls, .. } = self.plane.observations();
         let terminals = self.stdio.terminals();
-        Externals { sockets, stdio: Arc::clone(&self.stdio), terminals, landlock_calls }
+        Externals { sockets, stdio: Arc::clone(&self.stdio), terminals, landlock_calls, key_calls }
     }
 }
 
@@ -426,6 +426,7 @@ pub struct Externals {
     stdio: Arc<Stdio>,
     terminals: Vec<Arc<checkpoint::ExternalTerminal>>,
     landlock_calls: u64,
+    key_calls: u64,
 }
 
 impl Externals {
@@ -446,6 +447,10 @@ impl External for Externals {
 
     fn landlock_calls(&self) -> u64 {
         self.landlock_calls
+    }
+
+    fn key_calls(&self) -> u64 {
+        self.key_calls
     }
 
     fn terminals(&self) -> &[Arc<checkpoint::ExternalTerminal>] {

@@ -41,11 +41,15 @@ pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
     survey.has_network_rules = survey.needs_gateway || !network.rules.is_empty();
     survey.has_exec = job.stdio.execs().has_clients();
     survey.process_warnings = tree.warnings()?;
-    if sys::file_internals::load().is_err() {
-        survey.process_warnings.extend(job.plane.observations().lost_options.iter().map(ToString::to_string));
-    }
     survey.obstacles =
         tree.blockers(&job.externals())?.iter().map(obstacles::of_blocker).chain(job.plane.obstacle()).collect();
+    if sys::file_internals::load().is_err() {
+        let obstacle = |option| {
+            let remedy = "restart the job on a node whose kernel has BTF, and no lockdown=confidentiality";
+            api::Obstacle::new("kernel_state_unreadable", option).remedy(remedy.to_owned())
+        };
+        survey.obstacles.extend(job.plane.observations().lost_options.iter().map(ToString::to_string).map(obstacle));
+    }
     survey.obstacles.extend(job.shared.containers.lock().inode_ranges.obstacle(&job.shared.file.spec.name));
     survey.switch_obstacles.extend(job.plane.switch_obstacle());
     survey.files = convert(tree.held_files()?);

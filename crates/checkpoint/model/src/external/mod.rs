@@ -41,6 +41,12 @@ pub trait External {
         0
     }
 
+    /// The number of calls that the caller has observed to add or look up a kernel key. Without any, the keys of the job's
+    /// users count as those of other programs.
+    fn key_calls(&self) -> u64 {
+        0
+    }
+
     /// The job's terminals whose master the caller holds.
     fn terminals(&self) -> &[Arc<ExternalTerminal>] {
         &[]

@@ -135,21 +135,20 @@ impl Settings {
         let late = |(path, file): &(String, File)| {
             value(file).ok().filter(|value| self.opened.get(path) != Some(value)).map(|value| (path.clone(), value))
         };
-        let read =
-            || {
-                let mut all = self.changed.clone();
-                if self.is_stale() {
-                    // The target has the offer's values, so one that has returned to its default must be set too.
-                    let now = read_all(KINDS)?;
-                    all = differences(&now, &self.pristine);
-                    all.extend(now.into_iter().filter(|(path, value)| {
-                        self.changed.contains_key(path) || self.opened.get(path) != Some(value)
-                    }));
-                }
-                all.extend(self.files.iter().filter_map(late));
-                let all = all.into_iter().map(|(path, value)| (path, value.into()));
-                Ok((names()?, all.collect(), Netlink::open()?.entries()?))
-            };
+        // The target has the offer's values, so one that has returned to its default must be set too.
+        let is_due =
+            |(path, value): &(String, _)| self.changed.contains_key(path) || self.opened.get(path) != Some(value);
+        let read = || {
+            let mut all = self.changed.clone();
+            if self.is_stale() {
+                let now = read_all(KINDS)?;
+                all = differences(&now, &self.pristine);
+                all.extend(now.into_iter().filter(is_due));
+            }
+            all.extend(self.files.iter().filter_map(late));
+            let all = all.into_iter().map(|(path, value)| (path, value.into()));
+            Ok((names()?, all.collect(), Netlink::open()?.entries()?))
+        };
         visit(init, KINDS, read).map_err(|error| Error::system("reading the job's sysctls", error))
     }
 

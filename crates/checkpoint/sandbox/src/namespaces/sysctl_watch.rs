@@ -1,7 +1,7 @@
 //! Tells whether a job has written to a sysctl, so that the pause needn't read hundreds of them.
 //!
-//! inotify reports only the writes through the watched mount of `/proc`, so it misses those of other programs on the
-//! node, and those through a `/proc` that is mounted later.
+//! inotify reports only the writes through a watched `/proc`. Those are the job's and the node's, which `nsenter` uses, so it
+//! misses the writes through one that is mounted later.
 
 use std::collections::HashSet;
 use std::fs;
@@ -37,7 +37,8 @@ impl SysctlWatch {
 
     fn add(&mut self, pid: Pid) -> io::Result<()> {
         let top = |name| PathBuf::from(format!("/proc/{pid}/root/proc/sys/{name}"));
-        let mut paths = vec![(top("fs/mqueue"), false), (top("kernel"), false), (top("net"), true)];
+        let nodes = PathBuf::from("/proc/sys/net");
+        let mut paths = vec![(top("fs/mqueue"), false), (top("kernel"), false), (top("net"), true), (nodes, true)];
         while let Some((path, is_recursive)) = paths.pop() {
             let directory = fd::open_at(None, path.as_os_str(), libc::O_PATH | libc::O_DIRECTORY, 0)?;
             if fd::file_system(directory.as_fd())? != libc::PROC_SUPER_MAGIC {

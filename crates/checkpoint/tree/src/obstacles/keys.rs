@@ -1,17 +1,17 @@
 //! Detects kernel keys (keyrings(7)). They can't migrate: a key's serial number can't be chosen, and not every key can be
 //! read.
 //!
-//! Keys in a thread, process or session keyring are the job's, and are obstacles. Those in a user's keyrings are shared
-//! with the node's other programs, like the node's files.
+//! Keys in a thread, process or session keyring are the job's. Those in a user's keyrings are shared with the node's other
+//! programs, so they are obstacles only if the job has added or looked up any key.
 
 use std::collections::BTreeSet;
 use std::io;
 
 use checkpoint_model::error::{Error, Result};
-use checkpoint_model::job::REGION_AT;
+use checkpoint_model::job::{INIT, REGION_AT};
 use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::Cause;
-use checkpoint_sandbox::freeze;
+use checkpoint_sandbox::freeze::Frozen;
 use checkpoint_sandbox::view::SandboxView;
 use sys::inject::{Region, SyscallBatch};
 use sys::proc::Task;
@@ -20,16 +20,16 @@ use sys::ptrace::Stopped;
 use sys::{fd, helper_thread, libc};
 
 /// A line of `/proc/keys`.
-pub(super) struct Key {
+struct Key {
     serial: u32,
-    pub user: u32,
+    user: u32,
     kind: String,
     description: String,
 }
 
 impl Key {
     /// Whether it holds data for a program. systemd gives every service an `invocation_id`.
-    pub fn is_for_programs(&self) -> bool {
+    fn is_for_programs(&self) -> bool {
         ["user", "big_key"].contains(&self.kind.as_str()) && !self.description.starts_with("invocation_id:")
     }
 
@@ -49,7 +49,7 @@ impl Key {
 }
 
 /// The keys that the users of the job's processes own, in or outside the job.
-pub(super) fn of_users(inside: &SandboxView) -> Result<Vec<Key>> {
+fn of_users(inside: &SandboxView) -> Result<Vec<Key>> {
     let statuses =
         inside.processes()?.into_iter().filter_map(|process| inside.proc.status(Task::Process(process)).ok());
     let users: BTreeSet<u32> = statuses.flat_map(|status| status.uids).collect();
@@ -84,27 +84,51 @@ fn parse(line: &str) -> Option<Key> {
     })
 }
 
-/// Reports the processes with keys that a migration would destroy. Only a thread itself can find its keyrings, so the
-/// job is briefly stopped if one of its users has keys that may be in them.
-pub(crate) fn obstacles(inside: &SandboxView) -> Result<Vec<Blocker>> {
-    let mut obstacles = Vec::new();
-    let keys = of_users(inside)?;
-    // Each job's session keyring links to the daemon's.
-    let daemons = keyrings::session().ok().flatten();
-    let data = keys.iter().filter(|key| key.is_session_data() && Some(key.serial.into()) != daemons);
-    let data: BTreeSet<u32> = data.map(|key| key.serial).collect();
-    if data.is_empty() && !keys.iter().any(Key::is_private_keyring_in_use) {
-        return Ok(obstacles);
+/// The keys that the users of a job own.
+pub(crate) struct Keys {
+    all: Vec<Key>,
+    /// The daemon's session keyring, to which each job's links.
+    daemons: Option<i64>,
+    /// The serial numbers of those that are the job's if its session keyring has them.
+    session_data: BTreeSet<u32>,
+}
+
+impl Keys {
+    pub fn list(inside: &SandboxView) -> Result<Keys> {
+        let (all, daemons) = (of_users(inside)?, keyrings::session().ok().flatten());
+        let data = all.iter().filter(|key| key.is_session_data() && Some(key.serial.into()) != daemons);
+        Ok(Keys { session_data: data.map(|key| key.serial).collect(), all, daemons })
     }
-    for frozen in &mut freeze::stop(inside, None)? {
-        let process = frozen.process;
-        let failed = |error| Error::process(process, "checking its keyrings", error);
-        let region = Region::install(frozen.leader()?, REGION_AT, true).map_err(failed)?;
-        let cause = frozen.threads.values_mut().find_map(|thread| probe(thread, region, &data, daemons).transpose());
-        region.remove(frozen.leader()?).map_err(failed)?;
-        obstacles.extend(cause.transpose().map_err(failed)?.map(|cause| Blocker::process(process, cause)));
+
+    /// Whether any may be in a keyring of the job. Only a thread itself can find its keyrings, so it must be stopped.
+    pub fn may_be_the_jobs(&self) -> bool {
+        !self.session_data.is_empty() || self.all.iter().any(Key::is_private_keyring_in_use)
     }
-    Ok(obstacles)
+
+    /// Reports the processes with keys that a migration would destroy. If there are none and the job `uses_keys`, reports
+    /// the users whose keys would stay behind.
+    pub fn obstacles<'a>(
+        &self,
+        processes: impl Iterator<Item = &'a mut Frozen>,
+        uses_keys: bool,
+    ) -> Result<Vec<Blocker>> {
+        let mut obstacles = Vec::new();
+        for frozen in processes {
+            let process = frozen.process;
+            let failed = |error| Error::process(process, "checking its keyrings", error);
+            let region = Region::install(frozen.leader()?, REGION_AT, true).map_err(failed)?;
+            let probe = |thread| probe(thread, region, &self.session_data, self.daemons).transpose();
+            let cause = frozen.threads.values_mut().find_map(probe);
+            region.remove(frozen.leader()?).map_err(failed)?;
+            obstacles.extend(cause.transpose().map_err(failed)?.map(|cause| Blocker::process(process, cause)));
+        }
+        if obstacles.is_empty() && uses_keys {
+            let users: BTreeSet<u32> =
+                self.all.iter().filter(|key| key.is_for_programs()).map(|key| key.user).collect();
+            obstacles.extend(users.into_iter().map(|user| Blocker::new(INIT, "keyrings", Cause::UserKeys { user })));
+        }
+        Ok(obstacles)
+    }
 }
 
 /// Looks for any key in a thread's private keyrings, and for one of `data` in a session keyring of the job.

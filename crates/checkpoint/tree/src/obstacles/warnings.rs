@@ -5,27 +5,14 @@
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
 
-use checkpoint_model::error::Result;
 use checkpoint_model::job::TrackedProcess;
-use checkpoint_sandbox::view::SandboxView;
 use sys::Pid;
 
-use crate::obstacles::keys::{self, Key};
-
 /// The warnings for a job, one sentence each.
-pub(crate) fn find(inside: &SandboxView, processes: &[TrackedProcess]) -> Result<Vec<String>> {
-    let (mut networks, mut warnings) = (HashSet::new(), Vec::new());
-    for &TrackedProcess { pid, .. } in processes {
-        if networks.insert(sys::proc::namespace(pid, "net").ok()) {
-            warnings.extend(of_network(pid));
-        }
-    }
-    let users: BTreeSet<u32> =
-        keys::of_users(inside)?.into_iter().filter(Key::is_for_programs).map(|key| key.user).collect();
-    warnings.extend(users.iter().map(|user| {
-        format!("the kernel keys of user {user} belong to the node; if the job uses them, add them on the target too")
-    }));
-    Ok(warnings)
+pub(crate) fn find(processes: &[TrackedProcess]) -> Vec<String> {
+    let mut networks = HashSet::new();
+    let pids = processes.iter().map(|process| process.pid);
+    pids.filter(|pid| networks.insert(sys::proc::namespace(*pid, "net").ok())).flat_map(of_network).collect()
 }
 
 fn of_network(pid: Pid) -> impl Iterator<Item = String> {

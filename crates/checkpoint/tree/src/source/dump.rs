@@ -116,9 +116,9 @@ impl Source {
     pub fn dump_rest(&mut self, external: &dyn External, memory: DumpedMemory) -> Result<TreeImage> {
         let DumpedMemory { layout, living, reader } = memory;
         self.deadline.check()?;
-        let confined = self.confined(external)?;
-        if !confined.is_empty() {
-            return Err(Error::Blocked(confined));
+        let blockers = [self.confined(external)?, self.held_keys(external)?].concat();
+        if !blockers.is_empty() {
+            return Err(Error::Blocked(blockers));
         }
         let mut image = self.dump_processes(external, &living, &layout, reader)?;
         image.layout = layout;

@@ -117,6 +117,8 @@ pub struct Source {
     queue_directory: Option<QueueDirectory>,
     /// The value of [`External::landlock_calls`] when a probe last found no confined thread.
     landlock_calls: u64,
+    /// The value of [`External::key_calls`] when a probe last found no key.
+    key_calls: u64,
     /// Nested namespaces.
     scanner: Scanner,
     parent_threads: ParentThreads,
@@ -178,6 +180,7 @@ impl Source {
             settings: Arc::default(),
             queue_directory: None,
             landlock_calls: 0,
+            key_calls: 0,
             scanner: Scanner::default(),
             parent_threads: ParentThreads::default(),
             timers: Vec::new(),
@@ -236,15 +239,15 @@ impl Source {
             };
         }
         let mut reasons = seen?;
-        if reasons.is_empty() && self.frozen.is_empty() {
-            reasons = keys::obstacles(&self.inside)?;
+        if reasons.is_empty() {
+            reasons = self.held_keys(external)?;
         }
         if reasons.is_empty() { self.confined(external) } else { Ok(reasons) }
     }
 
     /// Describes the state that the job seems to use and that a migration changes, one sentence each.
     pub fn warnings(&self) -> Result<Vec<String>> {
-        warnings::find(&self.inside, &self.inside.living()?)
+        Ok(warnings::find(&self.inside.living()?))
     }
 
     /// Like [`Source::warnings`], for changes during pre-copy that the dump has missed. Call it after the commit.
@@ -253,6 +256,26 @@ impl Source {
         let sysctls =
             sysctls.map(|name| format!("a change of {name} during pre-copy was lost; set it again with `migd exec`"));
         sysctls.collect()
+    }
+
+    /// Probes for kernel [`keys`]. The pause repeats that only if the job may have added any since the last probe.
+    fn held_keys(&mut self, external: &dyn External) -> Result<Vec<Blocker>> {
+        let calls = external.key_calls();
+        if !self.frozen.is_empty() && calls == self.key_calls {
+            return Ok(Vec::new());
+        }
+        let keys = keys::Keys::list(&self.inside)?;
+        let held = if !keys.may_be_the_jobs() {
+            Vec::new()
+        } else if self.frozen.is_empty() {
+            keys.obstacles(freeze::stop(&self.inside, None)?.iter_mut(), calls > 0)?
+        } else {
+            keys.obstacles(self.frozen.iter_mut().map(|held| &mut held.frozen), calls > 0)?
+        };
+        if held.is_empty() {
+            self.key_calls = calls;
+        }
+        Ok(held)
     }
 
     /// Probes for [`landlock`] rules if the job may have added any since the last probe.

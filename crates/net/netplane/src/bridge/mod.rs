@@ -140,6 +140,8 @@ pub(super) struct Bridge {
     refused_async_io: Option<RefusedAsyncIo>,
     /// Number of landlock_restrict_self(2) calls by the job.
     pub(super) landlock_calls: u64,
+    /// Number of its calls that add or look up a kernel key.
+    pub(super) key_calls: u64,
     /// See [`crate::NetConfig::added_calls`].
     pub(super) added_calls: Option<std::sync::mpsc::Sender<sys::process::seccomp::Notification>>,
     pub(super) lost_options: std::collections::BTreeSet<crate::LostOption>,
@@ -179,6 +181,7 @@ impl Bridge {
             sent_copies: None,
             refused_async_io: None,
             landlock_calls: 0,
+            key_calls: 0,
             added_calls: None,
             lost_options: std::collections::BTreeSet::new(),
             hooked: options::hooked_options::HookedOptions::default(),

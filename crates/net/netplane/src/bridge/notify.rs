@@ -86,6 +86,11 @@ impl Bridge {
             self.reply(call, None, Reply::Proceed);
             return;
         }
+        if let libc::SYS_add_key | libc::SYS_request_key | libc::SYS_keyctl = call.number {
+            self.key_calls += 1;
+            self.reply(call, None, Reply::Proceed);
+            return;
+        }
         if call.number == libc::SYS_fcntl {
             // If this fails, so does the call.
             let _ = self.note_no_atime(call);

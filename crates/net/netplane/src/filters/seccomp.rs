@@ -107,6 +107,13 @@ fn common(tcp: Action) -> Assembler {
     program.if_number(&[libc::SYS_socket], |program| socket(program, tcp));
     // Counted, because nothing else reveals that a job may have Landlock rules, which a migration would lose.
     program.if_number(&[libc::SYS_landlock_restrict_self], |program| program.finish(Action::Notify));
+    // Counted, because a key doesn't record who uses it.
+    program.if_number(&[libc::SYS_add_key, libc::SYS_request_key], |program| program.finish(Action::Notify));
+    program.if_number(&[libc::SYS_keyctl], |program| {
+        let lookups = [libc::KEYCTL_SEARCH, libc::KEYCTL_GET_PERSISTENT].map(u32::cast_signed);
+        program.if_argument(0, u32::MAX, &lookups, |program| program.finish(Action::Notify));
+        program.finish(Action::Allow);
+    });
     // A child must not get these pages, which a post-copy pager would supply if they were still missing.
     program.if_number(&[libc::SYS_madvise], |program| {
         program.if_argument(2, u32::MAX, &[libc::MADV_DONTFORK, libc::MADV_WIPEONFORK], |program| {

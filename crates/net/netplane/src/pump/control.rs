@@ -144,6 +144,7 @@ impl Pump {
                     let _ = reply.send(crate::Observations {
                         keys: scan.map_or_else(|| self.bridge.descriptor_keys(), DescriptorKeys::of_scan),
                         landlock_calls: self.bridge.landlock_calls,
+                        key_calls: self.bridge.key_calls,
                         lost_options: self.bridge.lost_options.iter().copied().collect(),
                     });
                 }

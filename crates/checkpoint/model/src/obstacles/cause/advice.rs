@@ -43,6 +43,8 @@ impl Cause {
         let no_terminal = || remedy("start the job without the node's terminal: migd run -d -- PROGRAM");
         let no_sandbox = || remedy("disable the program's own sandbox in its settings, and restart it");
         let no_io_uring = || remedy("start the program with io_uring disabled; most programs fall back to epoll");
+        let keys_in_file =
+            || remedy("have the program keep its keys in memory or in a file, such as a FILE: cache of Kerberos");
         let enter = |pid: &i32, namespace: &str, command: String| {
             Advice::Remedy(format!("run on the job's node: nsenter -t {pid} {namespace} {command}"))
         };
@@ -64,11 +66,9 @@ impl Cause {
             Cause::Landlock => {
                 ("landlock", remedy("wait until the process exits, or restart it with Landlock disabled"))
             }
-            Cause::PrivateKeys => ("private_keys", remedy("have the program keep its keys in memory or in a file")),
-            Cause::SessionKeys => (
-                "session_keys",
-                remedy("have the program keep its keys in memory or in a file, such as a FILE: cache of Kerberos"),
-            ),
+            Cause::PrivateKeys => ("private_keys", keys_in_file()),
+            Cause::SessionKeys => ("session_keys", keys_in_file()),
+            Cause::UserKeys { .. } => ("user_keys", keys_in_file()),
             Cause::ApparmorHat { .. } => ("apparmor_hat", Restart),
             Cause::ApparmorTransition { .. } => ("apparmor_transition", Retry),
             Cause::SelinuxContext { .. } => ("selinux_context", Restart),

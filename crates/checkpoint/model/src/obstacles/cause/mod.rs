@@ -42,6 +42,8 @@ pub enum Cause {
     PrivateKeys,
     #[error("it has keys in its session keyring, which can't be migrated")]
     SessionKeys,
+    #[error("the job uses kernel keys, and those in the keyrings of user {user} can't be migrated")]
+    UserKeys { user: u32 },
     #[error("it is in the AppArmor hat {label}, and the kernel doesn't expose the token for leaving it")]
     ApparmorHat { label: String },
     #[error("it is about to execute a program under the AppArmor profile {label}")]

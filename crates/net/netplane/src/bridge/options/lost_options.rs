@@ -5,9 +5,9 @@ use sys::process::seccomp::Notification;
 use crate::bridge::Bridge;
 use crate::bridge::notify::int;
 
-/// An option whose value the kernel doesn't return. It is displayed as a warning.
+/// An option whose value the kernel doesn't return. It is displayed as an obstacle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-#[error("the job has set {0} on a datagram socket, which is reset; reload the program if it depends on that")]
+#[error("the job has set {0} on a datagram socket, and migd can't read the value from this kernel")]
 pub struct LostOption(&'static str);
 
 impl Bridge {
