@@ -571,6 +571,34 @@ def mappings_split_during_pre_copy():
 
 
 @state
+def neighbors_mapped_during_pre_copy():
+    MAY_MOVE, MOST = 1, 30
+    starts = [(1 << 40) + (count << 21) for count in range(MOST)]
+    for start in starts:
+        put(area(PAGE, flags=PRIVATE | ANONYMOUS | FIXED, address=start), b"old")
+
+    def step(count):
+        put(area(PAGE, flags=PRIVATE | ANONYMOUS | FIXED, address=starts[count] + PAGE), b"new")
+    count = yield from during_migrations(step, MOST, 0.05)
+    moved = [call(25, start, 2 * PAGE, 1 << 22, MAY_MOVE) for start in starts[:count]]
+    print({(get(start, 3), get(start + PAGE, 3)) if isinstance(start, int) else start for start in moved})
+
+
+@state
+def children_forked_during_pre_copy():
+    memory, children = area(PAGE), []
+
+    def step(count):
+        put(memory, bytes([count + 1]))
+        children.append(fork(lambda: (signal.sigwait([signal.SIGUSR1]), os._exit(get(memory, 1)[0]))))
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    count = yield from during_migrations(step, 8, 0.1)
+    for child in children:
+        os.kill(child, signal.SIGUSR1)
+    print([os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children] == list(range(1, count + 1)))
+
+
+@state
 def numa_policy_of_a_part_of_a_mapping():
     MBIND, BIND = 237, 2
     memory = area(4 * PAGE)

@@ -1,6 +1,7 @@
 """Namespaces that a program creates, and its changes to the job's namespaces."""
 
 import ctypes
+import fcntl
 import os
 import signal
 import socket
@@ -98,6 +99,31 @@ def pid_namespace():
     yield
     os.write(there[1], b"x")
     print(os.read(back[0], 100))
+
+
+@state
+def owner_of_a_pid_namespace():
+    NS_GET_USERNS = 0xB701
+
+    def is_owned_by_its_creator():
+        owner = fcntl.ioctl(os.open("/proc/self/ns/pid_for_children", os.O_RDONLY), NS_GET_USERNS)
+        return os.path.samestat(os.fstat(owner), os.stat("/proc/self/ns/user"))
+    ask = asked(lambda: (libc.unshare(USER | PID), fork(pause_for_ever)), lambda: attempt(is_owned_by_its_creator))
+    yield
+    print(ask())
+
+
+@state
+def user_namespace_without_maps():
+    def write_maps():
+        before = os.getuid()
+        for name, text in ("setgroups", "deny"), ("uid_map", "7 0 1"), ("gid_map", "8 0 1"):
+            with open(f"/proc/self/{name}", "w") as file:
+                file.write(text)
+        return before, os.getuid(), os.getgid(), attempt(socket.sethostname, "inner")
+    ask = asked(lambda: libc.unshare(USER | UTS | MOUNT), lambda: attempt(write_maps))
+    yield
+    print(ask())
 
 
 @state
@@ -222,7 +248,8 @@ def table():
         before, after = line.split(" - ")
         root, place, options, *sharing = before.split()[3:]
         sharing = [f"{how}:{groups.setdefault(number, len(groups))}" for how, _, number in (word.partition(":") for word in sharing)]
-        if "/run/" not in place and "/tmp/migd" not in place:
+        # The mounts that keep the start times are in every migrated job.
+        if "/run/" not in place and "/tmp/migd" not in place and after.split()[1] != "migd-proc":
             yield place, after.split()[0], root.rsplit("/", 1)[-1], options, sharing
 
 

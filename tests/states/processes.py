@@ -107,6 +107,14 @@ def pidfd_of_a_child():
 
 
 @state
+def inode_number_of_a_pidfd():
+    file = os.pidfd_open(os.getpid())
+    before = os.fstat(file).st_ino
+    yield
+    print(os.fstat(file).st_ino == before, os.path.sameopenfile(file, os.pidfd_open(os.getpid())))
+
+
+@state
 def pidfd_of_itself():
     file = os.pidfd_open(os.getpid())
     yield

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
@@ -43,6 +44,7 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("namespaces.descriptor_of_another_namespace", "a namespace without processes can't be recreated"),
     ("namespaces.mount_made_by_the_job", "mounts can't be moved"),
     ("namespaces.named_network_without_a_process", "a namespace without processes can't be recreated"),
+    ("namespaces.owner_of_a_pid_namespace", "only the job's own user namespace can choose its PIDs"),
     ("namespaces.thread_with_a_host_name_of_its_own", "namespaces are restored per process"),
     ("namespaces.thread_with_a_network_of_its_own", "the same"),
     ("namespaces.thread_with_mounts_of_its_own", "the same"),
@@ -53,6 +55,7 @@ const DIFFERENT: &[(&str, &str)] = &[
     ("network.traffic_control", "tc rules aren't copied"),
     ("network.queued_netlink_response", "only the kernel can queue a netlink response"),
     ("processes.debugger", "a traced process can't be moved"),
+    ("processes.inode_number_of_a_pidfd", "it comes from a counter of the machine"),
     ("processes.keyring", "a key's serial number can't be chosen"),
     ("processes.traced_child", "a traced process can't be moved"),
     ("processes.traced_child_that_runs", "the same"),
@@ -128,8 +131,17 @@ impl States {
 
 /// Whether a program can get into this state on this kernel.
 fn is_possible(state: &str) -> bool {
-    state != "deleted.secret_memory"
-        || std::fs::read("/sys/module/secretmem/parameters/enable").is_ok_and(|value| value == b"Y\n")
+    match state {
+        "deleted.secret_memory" => {
+            std::fs::read("/sys/module/secretmem/parameters/enable").is_ok_and(|value| value == b"Y\n")
+        }
+        // Before Linux 6.9, all pidfds have one inode.
+        "processes.inode_number_of_a_pidfd" => {
+            let inode = |pid| File::from(sys::process::pidfd_open(pid).ok()?).metadata().ok().map(|it| it.ino());
+            inode(sys::Pid::this()) != inode(sys::Pid::parent())
+        }
+        _ => true,
+    }
 }
 
 fn output(command: &mut Command) -> String {

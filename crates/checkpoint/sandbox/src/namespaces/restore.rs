@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use checkpoint_model::image::namespaces::{FileSystem, Mount, MountNamespace, MountOrigin, Namespaces};
+use checkpoint_model::image::namespaces::{FileSystem, Mount, MountNamespace, MountOrigin, Namespaces, UserNamespace};
 use sys::namespaces::helper_process::{self, UserMaps};
 use sys::namespaces::mounts::{self, Propagation};
 use sys::{Pid, fd, libc};
@@ -19,6 +19,8 @@ use crate::enter::enter_namespace;
 #[derive(Debug, Default)]
 pub struct CreatedNamespaces {
     users: HashMap<u64, OwnedFd>,
+    /// The maps that they have so far.
+    user_maps: HashMap<u64, UserMaps>,
     others: HashMap<u64, OwnedFd>,
     mounts: HashMap<u64, CreatedMounts>,
     /// A helper mount namespace that holds one mount of each created file system, without submounts.
@@ -58,26 +60,8 @@ impl CreatedNamespaces {
         init: Pid,
         processes: &dyn Fn(u64) -> Option<OwnedFd>,
     ) -> io::Result<()> {
-        for user in wanted.users.iter().filter(|user| !user.user_map.is_empty()) {
-            if self.users.contains_key(&user.inode) {
-                continue;
-            }
-            let parent = self.users.get(&user.parent).map(AsFd::as_fd);
-            let maps = UserMaps {
-                users: user.user_map.clone(),
-                groups: user.group_map.clone(),
-                denies_setgroups: user.denies_setgroups,
-            };
-            // The creator's GID isn't recorded, but it has to be mapped in the parent namespace.
-            let group = match user.parent {
-                0 => 0,
-                parent => {
-                    let map = wanted.users.iter().find(|user| user.inode == parent).map(|user| user.group_map.as_str());
-                    map.and_then(|map| map.split_whitespace().next()?.parse().ok()).unwrap_or(0)
-                }
-            };
-            let made = helper_process::make_user_namespace(parent, (user.owner, group), &maps);
-            self.users.insert(user.inode, made.map_err(during("creating a user namespace".into()))?);
+        for user in &wanted.users {
+            self.make_users(user, wanted).map_err(during("creating a user namespace".into()))?;
         }
         for other in &wanted.others {
             if !self.others.contains_key(&other.inode) {
@@ -99,6 +83,33 @@ impl CreatedNamespaces {
             }
         }
         Ok(())
+    }
+
+    /// A program writes the maps some time after it has created the namespace, or never.
+    fn make_users(&mut self, user: &UserNamespace, wanted: &Namespaces) -> io::Result<()> {
+        if !self.users.contains_key(&user.inode) {
+            // The creator's GID isn't recorded, but it has to be mapped in the parent namespace.
+            let parent = wanted.users.iter().find(|other| other.inode == user.parent);
+            let group = parent.and_then(|parent| parent.group_map.split_whitespace().next()?.parse().ok());
+            let made = helper_process::make_user_namespace(self.users(user.parent), (user.owner, group.unwrap_or(0)))?;
+            self.users.insert(user.inode, made);
+        }
+        let maps = UserMaps {
+            users: user.user_map.clone(),
+            groups: user.group_map.clone(),
+            denies_setgroups: user.denies_setgroups,
+        };
+        let before = self.user_maps.insert(user.inode, maps.clone()).unwrap_or_default();
+        let new = |map: String, before: &str| if before.is_empty() { map } else { String::new() };
+        let added = UserMaps {
+            users: new(maps.users, &before.users),
+            groups: new(maps.groups, &before.groups),
+            denies_setgroups: maps.denies_setgroups && !before.denies_setgroups,
+        };
+        if added == UserMaps::default() {
+            return Ok(());
+        }
+        helper_process::add_user_maps(self.users[&user.inode].as_fd(), self.users(user.parent), &added)
     }
 
     fn make_mounts(&mut self, namespace: &MountNamespace, init: Pid) -> io::Result<()> {

@@ -164,61 +164,59 @@ pub fn user_maps(namespace: BorrowedFd<'_>) -> io::Result<UserMaps> {
     })
 }
 
-/// Creates a user namespace below `parent`, or below the caller's. Its owner's UID and GID are IDs in the parent.
+/// Creates a user namespace without maps below `parent`, or below the caller's. Its owner's UID and GID are IDs in the
+/// parent.
 ///
 /// # Errors
-/// As setns(2) and unshare(2), and the errors of writing the maps (user_namespaces(7)).
-pub fn make_user_namespace(
-    parent: Option<BorrowedFd<'_>>,
-    (user, group): (u32, u32),
-    maps: &UserMaps,
-) -> io::Result<OwnedFd> {
-    let enter = move || parent.map_or(Ok(()), |parent| enter_namespaces(parent, libc::CLONE_NEWUSER));
-    let (made, is_made) = mpsc::channel();
+/// As setns(2) and unshare(2).
+pub fn make_user_namespace(parent: Option<BorrowedFd<'_>>, (user, group): (u32, u32)) -> io::Result<OwnedFd> {
+    run(move || {
+        enter_users(parent)?;
+        let own = File::open("/proc/self/ns")?;
+        // SAFETY: setresgid takes three integers; the raw call changes this process only.
+        check(unsafe { libc::syscall(libc::SYS_setresgid, group, group, group) })?;
+        // SAFETY: setresuid takes three integers; the raw call changes this process only.
+        check(unsafe { libc::syscall(libc::SYS_setresuid, user, user, user) })?;
+        unshare_kinds(libc::CLONE_NEWUSER)?;
+        open_own(&own, libc::CLONE_NEWUSER)
+    })
+}
+
+/// Writes those of a user namespace's maps that aren't empty in `maps`. Each can be written once.
+///
+/// # Errors
+/// As setns(2), and the errors of writing the maps (user_namespaces(7)).
+pub fn add_user_maps(namespace: BorrowedFd<'_>, parent: Option<BorrowedFd<'_>>, maps: &UserMaps) -> io::Result<()> {
+    let denial = if maps.denies_setgroups { "deny" } else { "" };
+    let files = [("setgroups", denial), ("uid_map", &maps.users), ("gid_map", &maps.groups)];
+    let (entered, has_entered) = mpsc::channel();
     let (written, is_written) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
-        let maker = std::thread::Builder::new().name("user namespace".into()).spawn_scoped(scope, move || {
+        // The maps can be written only while a process is in the namespace.
+        let member = std::thread::Builder::new().name("user namespace".into()).spawn_scoped(scope, move || {
             run(move || {
-                enter()?;
-                let own = File::open("/proc/self/ns")?;
-                let process = std::process::id();
-                // SAFETY: setresgid takes three integers; the raw call changes this process only.
-                check(unsafe { libc::syscall(libc::SYS_setresgid, group, group, group) })?;
-                // SAFETY: setresuid takes three integers; the raw call changes this process only.
-                check(unsafe { libc::syscall(libc::SYS_setresuid, user, user, user) })?;
-                unshare_kinds(libc::CLONE_NEWUSER)?;
-                let namespace = open_own(&own, libc::CLONE_NEWUSER)?;
-                let _ = made.send(process);
-                // The maps can be written only while a process is in the namespace.
+                enter_users(Some(namespace))?;
+                let _ = entered.send(std::process::id());
                 let _ = is_written.recv();
-                Ok(namespace)
+                Ok(())
             })
         })?;
-        let ended = |_| io::Error::other("the thread that creates the user namespace panicked");
-        let written = match is_made.recv() {
-            Ok(process) => {
-                let done = run(|| {
-                    // Only a process in the parent namespace may write arbitrary maps.
-                    enter()?;
-                    let write = |name: &str, text: &str| match text {
-                        "" => Ok(()),
-                        text => std::fs::write(format!("/proc/{process}/{name}"), text),
-                    };
-                    if maps.denies_setgroups {
-                        write("setgroups", "deny")?;
-                    }
-                    write("uid_map", &maps.users)?;
-                    write("gid_map", &maps.groups)
-                });
-                let _ = written.send(());
-                done
-            }
-            // The creating thread has failed; joining it returns the error.
-            Err(_) => Ok(()),
+        let write = |process: u32| {
+            // Only a process in the parent namespace may write arbitrary maps.
+            enter_users(parent)?;
+            let mut due = files.iter().filter(|(_, text)| !text.is_empty());
+            due.try_for_each(|(name, text)| std::fs::write(format!("/proc/{process}/{name}"), text))
         };
-        let namespace = maker.join().map_err(ended)??;
-        written.map(|()| namespace)
+        // If the member has failed, joining it returns the error.
+        let result = has_entered.recv().map_or(Ok(()), |process| run(|| write(process)));
+        drop(written);
+        member.join().map_err(|_| io::Error::other("the thread in the user namespace panicked"))?.and(result)
     })
+}
+
+/// Enters a user namespace; `None` is the caller's.
+fn enter_users(namespace: Option<BorrowedFd<'_>>) -> io::Result<()> {
+    namespace.map_or(Ok(()), |namespace| enter_namespaces(namespace, libc::CLONE_NEWUSER))
 }
 
 /// The user namespace that owns a namespace or, for a user namespace, its parent. `None` if that is outside the
@@ -278,13 +276,16 @@ mod tests {
     }
 
     #[test]
-    fn user_namespaces_have_the_maps_that_they_were_made_with() {
+    fn user_namespaces_have_the_maps_that_were_added() {
         let maps =
             |users: &str, groups: &str| UserMaps { users: users.into(), groups: groups.into(), denies_setgroups: true };
         let numbers = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
-        let outer = make_user_namespace(None, (1000, 1000), &maps("0 1000 1\n1 100000 500\n", "0 1000 2\n"));
-        let outer = outer.expect("these tests need root");
-        let inner = make_user_namespace(Some(outer.as_fd()), (0, 0), &maps("5 0 1", "6 1 1")).expect("it can be made");
+        let outer = make_user_namespace(None, (1000, 1000)).expect("these tests need root");
+        add_user_maps(outer.as_fd(), None, &maps("0 1000 1\n1 100000 500\n", "0 1000 2\n")).unwrap();
+        let inner = make_user_namespace(Some(outer.as_fd()), (0, 0)).expect("it can be made");
+        for part in [maps("5 0 1", ""), maps("", "6 1 1")] {
+            add_user_maps(inner.as_fd(), Some(outer.as_fd()), &part).unwrap();
+        }
         let found = user_maps(inner.as_fd()).expect("it can be entered");
         assert_eq!((numbers(&found.users), numbers(&found.groups)), (numbers("5 0 1"), numbers("6 1 1")));
         assert!(found.denies_setgroups);

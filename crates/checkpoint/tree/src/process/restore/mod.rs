@@ -437,7 +437,7 @@ fn enter_user_namespace(
     live: &LiveProcess,
     users: Option<BorrowedFd<'_>>,
 ) -> Result<()> {
-    let users = users.ok_or_else(|| Error::Image(format!("process {process} is in a user namespace without a map")))?;
+    let users = users.ok_or_else(|| Error::Image(format!("process {process} is in an unknown user namespace")))?;
     if let Some(first) = live.threads.first() {
         let mut batch = SyscallBatch::new();
         thread::set_users(&mut batch, &first.credentials);
