@@ -53,9 +53,11 @@ def readings(clocks, tasks):
         found[f"raw clock {index}"] = [raw(CLOCK_GETTIME, "2q", clock)[1]]
     for index, task in enumerate(tasks):
         found[f"stat {index}"] = [int(field) for field in stat(*task)[COUNTERS]]
-    found["status"] = [int(status(field)[0]) for field in ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches")]
+        path = "/task/".join(map(str, task))
+        found[f"status {index}"] = [int(status(f"{kind}voluntary_ctxt_switches", path)[0]) for kind in ("", "non")]
+        found[f"schedstat {index}"] = [int(Path(f"/proc/{path}/schedstat").read_text().split()[0])]
+        found[f"blocks {index}"] = [int(word) for word in Path(f"/proc/{path}/io").read_text().split()[9:12:2]]
     found["io"] = [int(word) for word in Path("/proc/self/io").read_text().split()[1::2]]
-    found["schedstat"] = [int(Path("/proc/self/schedstat").read_text().split()[0])]
     return found
 
 

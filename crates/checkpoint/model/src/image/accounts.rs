@@ -77,6 +77,13 @@ impl ResourceUsage {
         Counters { minor_faults, major_faults, user_ticks: user_us / TICK_US, system_ticks: system_us / TICK_US }
     }
 
+    /// The part that `io` shows, as `read_bytes` and `write_bytes`.
+    pub fn io(&self) -> IoCounters {
+        const BLOCK_BYTES: u64 = 512;
+        let [read, written] = [self.blocks_read, self.blocks_written].map(|blocks| blocks.saturating_mul(BLOCK_BYTES));
+        [0, 0, 0, 0, read, written, 0]
+    }
+
     /// The usage of two periods together.
     #[must_use]
     pub fn plus(self, other: ResourceUsage) -> ResourceUsage {

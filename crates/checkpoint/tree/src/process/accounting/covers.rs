@@ -1,5 +1,5 @@
-//! Mounts a [file](super::proc_files) over each [`AccountFile`] of a restored process, and over the `stat` of each thread,
-//! in every `/proc` that shows them. More mounts for each thread would make `mountinfo` slow to read.
+//! Mounts a [file](super::proc_files) over each [`AccountFile`] of a restored process or thread, in every `/proc` that shows
+//! them.
 //!
 //! The kernel removes such a *cover* with its task. Most are mounted during pre-copy, and the pause adds those of the tasks
 //! and namespaces that were created later.
@@ -127,8 +127,7 @@ impl Covers {
         for proc in &mut self.procs {
             let mut covers = Vec::new();
             let mut cover = |(process, thread), owner: (u32, Pid), subject| {
-                let is_whole = matches!(subject, Subject::Process(_)) && owner.0 != INIT;
-                for file in AccountFile::ALL.into_iter().filter(|file| is_whole || *file == AccountFile::Stat) {
+                for file in AccountFile::ALL.into_iter().filter(|file| owner.0 != INIT || *file == AccountFile::Stat) {
                     let id = CoverId { proc: proc.source.number, process, thread, file };
                     let original = Original { path: proc.source.path.join(id.path()), file, process: owner, subject };
                     covers.push((self.files.add(id, original), id.path()));

@@ -124,7 +124,9 @@ impl Server {
         // The read has succeeded, so the restored task still exists, and its start time needs no check.
         let carried = |subject| self.ledger.carried(subject, 0);
         let usage = |subject| carried(subject).unwrap_or_default().usage;
-        let (reader, main_thread) = (Task::Process(request.pid()), usage(Subject::Thread(process)));
+        // Some counters in the files of a process are those of its main thread.
+        let thread = usage(if let Subject::Thread(_) = subject { subject } else { Subject::Thread(process) });
+        let reader = Task::Process(request.pid());
         let text = match kind {
             AccountFile::Stat => carried(subject).and_then(|own| {
                 proc_text::stat(&real, own, usage(Subject::Children(process)), may_trace(request, file, pid))
@@ -132,11 +134,12 @@ impl Server {
             AccountFile::Status => {
                 let map = |name| Proc::own().read_text(reader, name).unwrap_or_default();
                 let maps = (!has_our_users(reader)).then(|| ["uid_map", "gid_map"].map(map));
-                let peak_resident_kb = usage(subject).peak_resident_kb;
-                Some(proc_text::status(&real, ResourceUsage { peak_resident_kb, ..main_thread }, maps.as_ref()))
+                let peak_resident_kb = usage(Subject::Process(process)).peak_resident_kb;
+                Some(proc_text::status(&real, ResourceUsage { peak_resident_kb, ..thread }, maps.as_ref()))
             }
-            AccountFile::Schedstat => proc_text::schedstat(&real, main_thread),
+            AccountFile::Schedstat => proc_text::schedstat(&real, thread),
             AccountFile::Io if !may_trace(request, file, pid) => return Err(Errno::EACCES),
+            AccountFile::Io if matches!(subject, Subject::Thread(_)) => Some(proc_text::io(&real, thread.io())),
             AccountFile::Io => Some(proc_text::io(&real, self.ledger.carried_io(process, 0))),
         };
         text.ok_or(Errno::EIO)
