@@ -161,12 +161,13 @@ fn a_failed_conversion_leaves_the_job_with_its_directory() {
 }
 
 #[test]
-fn a_file_in_a_table_of_locks_is_refused_and_another_gets_a_warning() {
+fn a_file_in_a_table_of_locks_is_refused_and_another_migrates_without_a_note() {
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "app", &["-v", "/srv/data", "--tmpfs", "/srv/memory"]);
     job.run("document, table = open('/srv/data/document', 'w'), open('/srv/memory/table', 'wb', 0)");
     job.run("table.write(b'header'); fcntl.lockf(table, fcntl.LOCK_EX, 1, 4)");
-    assert_says(&migd(&fixture, "move app B", 0), &["the open file /srv/data/document gets another"]);
+    let said = migd(&fixture, "move app B", 0);
+    assert!(!said.contains("document"), "{said}");
     job.run("import struct; own = os.fstat(document.fileno()); table.write(struct.pack('QQ', own.st_dev, own.st_ino))");
     assert_says(&migd(&fixture, "move app A", REFUSED), &["the locked file /srv/data/document", "volume convert"]);
     job.run("document.close()");

@@ -3,7 +3,6 @@
 //! A lock alone is no sign of that, since most databases lock their files and never compare them. All functions block.
 
 use std::cell::LazyCell;
-use std::collections::HashSet;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -35,8 +34,6 @@ pub enum Sign {
     ImageFile,
     /// The job has its numbers in one of its [`LockTables`].
     Recorded,
-    /// The job writes to it, and shows no other sign.
-    Written,
     /// A reader that follows a log takes another inode for a new log. No data is at risk.
     Log,
 }
@@ -44,11 +41,7 @@ pub enum Sign {
 impl Sign {
     /// What the job may do after a change, if that is only worth a warning.
     pub fn minor_risk(self) -> Option<&'static str> {
-        match self {
-            Sign::Log => Some("read it again from its start"),
-            Sign::Written => Some("take it for another file, if it compares these numbers"),
-            _ => None,
-        }
+        (self == Sign::Log).then_some("read it again from its start")
     }
 
     pub fn describe(self) -> &'static str {
@@ -58,7 +51,6 @@ impl Sign {
             Sign::LockFile => "the lock file",
             Sign::ImageFile => "the image's file",
             Sign::Recorded => "the locked file",
-            Sign::Written => "the open file",
             Sign::Log => "the log",
         }
     }
@@ -120,7 +112,7 @@ pub fn find(
             Some(Sign::ImageFile) => identity.inode = Some(inode),
             _ => (identity.device, identity.inode) = (Some(device), Some(inode)),
         }
-        let dependent = Dependent { file: file.clone(), sign: sign.unwrap_or(Sign::Written), identity, is_from_image };
+        let dependent = Dependent { file: file.clone(), sign: sign.unwrap_or(Sign::Recorded), identity, is_from_image };
         if sign.is_some() {
             found.dependents.push(dependent);
             continue;
@@ -132,15 +124,8 @@ pub fn find(
         }
         others.push((dependent, device, inode));
     }
-    let (mut is_recorded, mut warned) = (tables.search(root), HashSet::new());
-    for (other, device, inode) in others {
-        if is_recorded(device, inode) {
-            found.dependents.push(Dependent { sign: Sign::Recorded, ..other });
-        } else if !is_paused && is_data(&other.file) && warned.insert((other.identity.mount, device)) {
-            // One file stands for its file system, because each check can take a round trip.
-            found.dependents.push(other);
-        }
-    }
+    let mut is_recorded = tables.search(root);
+    found.dependents.extend(others.into_iter().filter(|it| is_recorded(it.1, it.2)).map(|(other, ..)| other));
     found
 }
 
@@ -167,8 +152,6 @@ pub fn find_in_memory(root: &JobRoot, mounts: &[Mount<Source>], tables: &mut Loc
         }
     }
     let mut found = find(root, &[], &files, tables, false).dependents;
-    // Programs know shared memory by its name.
-    found.retain(|it| it.sign != Sign::Written);
     found
         .retain(|it| root.pin(&it.file.path).is_some_and(|it| User::of((it.status.device, it.status.inode)).is_some()));
     found
