@@ -10,6 +10,7 @@ import resource
 import signal
 import sys
 import threading
+import time
 
 from files import write
 from frame import attempt, c, call, fork, libc, pause_for_ever, sleeps, state, status, until
@@ -376,6 +377,14 @@ def at_its_limit(limit, field):
 @state
 def address_space_at_its_limit():
     yield from at_its_limit(resource.RLIMIT_AS, "VmSize")
+
+
+@state
+def address_space_below_its_limit():
+    resource.setrlimit(resource.RLIMIT_AS, ((int(status("VmSize")[0]) << 10) + (6 << 20), resource.RLIM_INFINITY))
+    before = time.process_time()
+    yield
+    print(area(4 << 20) != 2**64 - 1, time.process_time() > before)
 
 
 @state

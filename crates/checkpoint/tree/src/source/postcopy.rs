@@ -6,11 +6,12 @@ use checkpoint_memory::postcopy::notice::{Notice, Subject};
 use checkpoint_memory::postcopy::{PageRequest, PageStore, selection};
 use checkpoint_memory::sink::{MemoryChunk, MemorySink};
 use checkpoint_model::error::{Error, Result};
-use checkpoint_model::ranges::SpanSet;
+use checkpoint_model::ranges::{Span, SpanSet};
 use checkpoint_sandbox::freeze::Frozen;
 use sys::memory::vm::Memory;
 
 use super::{DumpedMemory, Source};
+use crate::process::accounting;
 
 impl Source {
     /// Switches to post-copy after at least one round: [`Source::dump_memory`] then leaves the dirty pages behind, and
@@ -59,7 +60,8 @@ impl Source {
 }
 
 fn needed_at_once(frozen: &mut Frozen) -> io::Result<SpanSet> {
-    let mut spans = Vec::new();
+    // The target rewrites this mapping, and may shorten it.
+    let mut spans = vec![Span { start: accounting::MAPPING.start, end: accounting::MAPPING.end }];
     for thread in frozen.threads.values_mut() {
         let (registers, rseq) = (thread.registers()?, thread.saved_rseq()?);
         spans.extend(selection::needed_at_once(&registers, rseq.map(|rseq| rseq.address)));

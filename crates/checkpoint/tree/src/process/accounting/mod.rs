@@ -33,7 +33,7 @@ use sys::process::usage_routine;
 
 pub(crate) use covers::Covers;
 pub(crate) use proc_files::is_available as has_fuse;
-pub(crate) use redirects::{CALLS, ROUTINE, Redirects, added_ticks};
+pub(crate) use redirects::{CALLS, MAPPING, ROUTINE, Redirects, added_ticks};
 
 /// An address's *region* is its number without these lowest bits.
 pub(crate) const REGION_BITS: u32 = 28;

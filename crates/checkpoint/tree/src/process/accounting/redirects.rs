@@ -18,6 +18,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::LazyLock;
 
+use checkpoint_descriptors::job::SyscallInjector;
 use checkpoint_memory::vdso;
 use checkpoint_model::clocks::TICK_NS;
 use checkpoint_model::error::{Error, Result};
@@ -29,6 +30,7 @@ use elf::ElfStream;
 use elf::endian::LittleEndian;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use sys::inject::SyscallBatch;
 use sys::memory::vm::{Mapping, Memory};
 use sys::process::seccomp::{self, Instruction, Program};
 use sys::process::usage_routine::{self, ENTRY_BYTES, HEADER_BYTES, TABLE_AT};
@@ -39,7 +41,7 @@ use crate::process::restore::alive;
 use crate::process::stubs::Stubs;
 
 /// The mapping of the routine and its table. It lies between the usual places of programs and of libraries.
-const MAPPING: Range<u64> = 0x6d69_6764_0000..0x6d69_6764_0000 + (8 << 20);
+pub(crate) const MAPPING: Range<u64> = 0x6d69_6764_0000..0x6d69_6764_0000 + (8 << 20);
 pub(crate) const ROUTINE: Range<u64> = MAPPING.start..MAPPING.start + TABLE_AT;
 /// The first word of the table.
 const SIGNATURE: u64 = u64::from_ne_bytes(*b"migd cpu");
@@ -163,18 +165,14 @@ impl Redirects {
     pub fn add_mapping(layout: &mut Layout) {
         for ProcessLayout { areas, .. } in &mut layout.processes {
             let at = areas.partition_point(|area| area.end <= MAPPING.start);
-            if areas.get(at).is_none_or(|next| next.start >= MAPPING.end) {
-                let area = Area {
-                    start: MAPPING.start,
-                    end: MAPPING.end,
-                    protection: Protection::READ | Protection::EXECUTE,
-                    shared: false,
-                    backing: Backing::Anonymous,
-                    flags: AreaFlags::default(),
-                    name: Vec::new(),
-                    key: 0,
-                };
-                areas.insert(at, area);
+            let end = areas.partition_point(|area| area.start < MAPPING.end);
+            match &mut areas[at..end] {
+                [] => areas.insert(at, new_area()),
+                // `release_unused` has shortened it.
+                [area] if area.start == MAPPING.start && area.end < MAPPING.end && has_our_kind(area) => {
+                    area.end = MAPPING.end
+                }
+                _ => {}
             }
         }
     }
@@ -185,11 +183,10 @@ impl Redirects {
         // Both clocks are rounded down, and the result must not decrease.
         let lag_ticks = now.monotonic_ns / TICK_NS + 1 - usage_routine::elapsed_ticks();
         let permitting = Vec::from_iter(image.filters.iter().map(permits_routine));
-        let mut due = Vec::new();
+        let (mut due, mut releases) = (Vec::new(), Vec::new());
         for (process, live) in alive(image) {
             let (Some(account), Some(own)) = (process.account, layout.process(process.process)) else { continue };
-            let is_ours = |area: &Area| (area.start..area.end) == MAPPING && area.backing == Backing::Anonymous;
-            if !own.area_at(MAPPING.start).is_some_and(is_ours) {
+            if !has_mapping(own) {
                 continue;
             }
             let stub = stubs.get(process.process)?;
@@ -204,6 +201,7 @@ impl Redirects {
             let is_code = |area: &Area| !area.shared && area.protection.contains(Protection::EXECUTE);
             let libraries = self.libraries.iter().filter(|(start, _)| own.area_at(*start).is_some_and(is_code));
             let code = libraries.map(|(start, sites)| (*start, sites)).chain(stub.own_vdso().zip(Some(&*VDSO)));
+            releases.extend(release_unused(live, &table).map(|batch| (process.process, batch)));
             due.push((process.process, stub.pid, table, Vec::from_iter(code.filter(|_| is_permitted))));
         }
         let written = parallel::map(&due, |(process, pid, table, code)| {
@@ -215,8 +213,39 @@ impl Redirects {
             };
             write().map_err(|error| Error::process(*process, "restoring its CPU time", error))
         });
-        written.into_iter().collect()
+        written.into_iter().collect::<Result<()>>()?;
+        stubs.run_each(&releases, "shortening the table of its CPU time").map(drop)
     }
+}
+
+fn new_area() -> Area {
+    Area {
+        start: MAPPING.start,
+        end: MAPPING.end,
+        protection: Protection::READ | Protection::EXECUTE,
+        shared: false,
+        backing: Backing::Anonymous,
+        flags: AreaFlags::default(),
+        name: Vec::new(),
+        key: 0,
+    }
+}
+
+fn has_our_kind(area: &Area) -> bool {
+    area.backing == Backing::Anonymous && area.protection.contains(Protection::EXECUTE)
+}
+
+fn has_mapping(layout: &ProcessLayout) -> bool {
+    layout.area_at(MAPPING.start).is_some_and(|area| (area.start..area.end) == MAPPING && has_our_kind(area))
+}
+
+/// The syscall that unmaps the room behind a table, if that would count against the process's `RLIMIT_AS`.
+fn release_unused(live: &LiveProcess, table: &[u8]) -> Option<SyscallBatch> {
+    const PAGE: u64 = 4096;
+    live.limits.get(libc::RLIMIT_AS as usize).filter(|(soft, _)| *soft != libc::RLIM_INFINITY)?;
+    let (end, mut batch) = ((ROUTINE.end + table.len() as u64).next_multiple_of(PAGE), SyscallBatch::new());
+    batch.require(libc::SYS_munmap, &[end.into(), (MAPPING.end - end).into()]);
+    (end < MAPPING.end).then_some(batch)
 }
 
 /// Whether a seccomp filter of the job allows the system calls that the routine adds.
