@@ -1,7 +1,9 @@
 //! Sockets in every TCP state survive an abort, and migrations within and between the engines. `tcp_cases.py` has the cases.
 
 use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use tests::Fixture;
 use tests::cli::assert_says;
@@ -49,6 +51,29 @@ fn every_state_moves_to_the_user_engine() {
 #[test]
 fn every_state_moves_to_the_kernel_engine() {
     check_cases(USER, &[KERNEL]);
+}
+
+/// The client's window probes are dropped, as if their backoff had grown to minutes.
+#[test]
+fn a_connection_that_awaits_accept_reopens_its_window() {
+    let fixture = Fixture::new();
+    for (first, later) in [(USER, KERNEL), (KERNEL, KERNEL), (KERNEL, USER)] {
+        let mut job = Python::start(&fixture, "A", "job", &["--tcp", first]);
+        job.run("listener = socket.create_server(('', 99))");
+        let server = addresses(&fixture, "job", 99)[0];
+        let mut client = fixture.client().run(|| TcpStream::connect(server)).unwrap();
+        client.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
+        let sent: usize = std::iter::from_fn(|| client.write(&[0; 1 << 16]).ok()).sum();
+        let port = client.local_addr().unwrap().port();
+        let rule = format!("tcp sport {port} ip length 52 drop");
+        let rules = format!("table ip t{port} {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}");
+        assert!(fixture.client().run(|| Command::new("nft").arg(rules).status()).unwrap().success());
+
+        migd(&fixture, &format!("move job B --tcp {later}"));
+        job.run("connection = listener.accept()[0]; connection.settimeout(20)");
+        assert_eq!(job.run(&format!("len(connection.makefile('rb').read({sent}))")), sent.to_string());
+        job.kill(&fixture);
+    }
 }
 
 #[test]

@@ -72,6 +72,23 @@ pub(in crate::kernel) fn enqueue(injector: &Injector<'_>, connection: &Connectio
     Ok(())
 }
 
+/// Makes a connection that [`enqueue`] has added send its window to the peer.
+///
+/// The socket has a larger window than the source advertised, and its ACKs so far were dropped. It would see no reason for a
+/// window update when the program reads, and a peer that knows a closed window would wait up to two minutes for its next probe.
+pub(super) fn advertise_window(injector: &Injector<'_>, connection: &Connection) -> io::Result<()> {
+    if connection.state == State::Closed || connection.unread.bytes.is_empty() && !connection.owes_ack {
+        return Ok(());
+    }
+    draw_ack(injector, connection, connection.snd_wnd)
+}
+
+/// Injects a keepalive probe.
+fn draw_ack(injector: &Injector<'_>, it: &Connection, snd_wnd: u32) -> io::Result<()> {
+    let probe = it.peer_segment(Content::Ack, it.rcv_nxt.wrapping_sub(1), it.snd_una, snd_wnd);
+    injector.deliver((it.local, it.remote), &probe)
+}
+
 impl Repair<'_> {
     /// Restores the state that the peer knows. The socket must be bound and in repair mode.
     pub fn rebuild(&self, connect: Connect) -> io::Result<()> {
@@ -132,8 +149,7 @@ impl Repair<'_> {
             unix::shutdown(self.fd, Half::Write)?;
         }
         if it.owes_ack {
-            // A keepalive probe draws an ACK.
-            self.inject(Content::Ack, it.rcv_nxt.wrapping_sub(1), it.snd_una)?;
+            draw_ack(self.injector, it, WINDOW)?;
         }
         // Buffers that kept their spare room would grow with every migration.
         if it.unread.bytes.len() + it.written.bytes.len() > RECEIVE_BUFFER / 2 {

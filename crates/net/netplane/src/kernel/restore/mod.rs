@@ -246,7 +246,10 @@ impl Rebuilt {
         let (fd, options) = (self.fd.as_fd(), &self.socket.options);
         match (self.repair(injector), &self.socket.endpoint) {
             (Some(repair), _) => repair.resume().and_then(|()| options.apply(fd))?,
-            (_, Endpoint::Listener(_, backlog, _)) => socket::listen(fd, backlog.cast_signed())?,
+            (_, Endpoint::Listener(_, backlog, queue)) => {
+                socket::listen(fd, backlog.cast_signed())?;
+                queue.iter().try_for_each(|connection| connection::advertise_window(injector, connection))?;
+            }
             _ => set_reuse(fd, options.tcp.reuse_address)?,
         }
         if self.socket.is_read_shut {
