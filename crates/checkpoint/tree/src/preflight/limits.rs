@@ -1,7 +1,7 @@
 //! Checks that the target can grant the resource limits that a job relies on.
 //!
-//! Without `CAP_SYS_RESOURCE`, a node can't exceed its own hard limits. A higher hard limit is then lowered, because
-//! most programs only inherit it, but a higher soft limit prevents the migration.
+//! Without `CAP_SYS_RESOURCE`, a node can't exceed its own hard limits. A program may raise its soft limit at any time, so a
+//! higher hard limit prevents the migration too.
 
 use checkpoint_model::job::TrackedProcess;
 use checkpoint_sandbox::view::SandboxView;
@@ -20,11 +20,11 @@ const NAMES: [&str; 16] = [
 const DESCRIPTORS_MAX: u64 = 1 << 20;
 const CAP_SYS_RESOURCE: u32 = 24;
 
-/// The highest soft limit of each resource in these processes.
+/// The highest hard limit of each resource in these processes.
 pub(crate) fn needed(inside: &SandboxView, processes: &[TrackedProcess]) -> Vec<u64> {
     let mut highest = vec![0; NAMES.len()];
     for limits in processes.iter().filter_map(|next| inside.proc.limits(next.process).ok()) {
-        highest.iter_mut().zip(limits).for_each(|(highest, (soft, _))| *highest = soft.max(*highest));
+        highest.iter_mut().zip(limits).for_each(|(highest, (_, hard))| *highest = hard.max(*highest));
     }
     highest
 }
