@@ -125,6 +125,7 @@ struct Shared {
     liveness: migration::liveness::Liveness,
     /// The job's cgroup, if the daemon manages cgroups.
     group: OnceLock<JobCgroup>,
+    udp_sessions: netplane::UdpSessions,
     /// The connections to other nodes' shims.
     peers: Peers,
     /// The additional connections from the other shim of a migration.
@@ -174,6 +175,7 @@ impl Shared {
             transfer,
             group,
             peers,
+            udp_sessions: netplane::UdpSessions::default(),
             channels: Channels::default(),
             paging: migration::Paging::default(),
             liveness: migration::liveness::Liveness::default(),

@@ -1,4 +1,8 @@
-//! State that a program can observe is kept by a migration, prevents it, or causes a warning.
+//! State that a program can observe is kept by a migration, or prevents it.
+
+use std::collections::HashSet;
+use std::net::{IpAddr, UdpSocket};
+use std::time::Duration;
 
 use tests::Fixture;
 use tests::cli::{assert_says, expect};
@@ -113,17 +117,67 @@ fn an_mlock_during_a_migration_is_kept(fixture: &Fixture) {
     assert_eq!(job.run("stop.set(); locker.join(); has_all_locks()"), "True");
 }
 
-const LOST_STATE: &str = "
-sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(2)]
-for one in sockets: one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1), one.bind(('', 4433))";
+/// Each member of two groups replies with its number.
+const UDP_WORKERS: &str = "
+import select, threading
+def worker(family):
+    it = socket.socket(family, socket.SOCK_DGRAM)
+    it.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1), it.bind(('', 4400 + family))
+    return it
+workers = [worker(family) for family in [socket.AF_INET, socket.AF_INET6] * 4]
+def serve():
+    while True:
+        for it in select.select(workers, [], [])[0]: it.sendto(bytes([workers.index(it)]), it.recvfrom(9000)[1])
+threading.Thread(target=serve, daemon=True).start()";
 
-fn state_that_is_lost_causes_a_warning(fixture: &Fixture) {
+fn the_peers_of_a_reuseport_group_keep_their_sockets(fixture: &Fixture) {
+    for (name, engine) in [("job", "user"), ("other", "kernel")] {
+        let mut job = Python::start(fixture, "A", name, &["--tcp", engine]);
+        job.run(UDP_WORKERS);
+        let view = fixture.job(name);
+        let (v4, v6) = (IpAddr::from(view.address), IpAddr::from(view.address6.expect("labs have IPv6")));
+        let connect = |server: (IpAddr, u16)| {
+            let any = if server.0.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+            let peer = fixture.client().run(|| UdpSocket::bind(any)).unwrap();
+            peer.connect(server).and_then(|()| peer.set_read_timeout(Some(Duration::from_secs(30)))).unwrap();
+            peer
+        };
+        let ask = |peer: &UdpSocket, bytes| {
+            let mut reply = [0];
+            peer.send(&vec![0; bytes]).and_then(|_| peer.recv(&mut reply)).unwrap();
+            reply[0]
+        };
+        let mut sessions = Vec::new();
+        for target in ["B", "A", "B"] {
+            let new = [(v4, 4402), (v4, 4410), (v6, 4410)].repeat(12).into_iter().map(connect);
+            let new = Vec::from_iter(new.map(|peer| (ask(&peer, 1), peer)));
+            assert!(new.iter().map(|(worker, _)| worker).collect::<HashSet<_>>().len() > 4, "new peers are spread");
+            sessions.extend(new);
+            let said = expect(fixture, "A", &["move", name, target], 0);
+            assert!(!said.contains("UDP"), "{said}");
+            // The larger datagram is fragmented.
+            for bytes in [1, 4000] {
+                assert!(sessions.iter().all(|(worker, peer)| ask(peer, bytes) == *worker), "{engine}, {bytes} bytes");
+            }
+        }
+        job.kill(fixture);
+    }
+}
+
+const CGROUP_TIME: &str = "
+def cgroup_time():
+    mounts = [line.split()[1] for line in open('/proc/mounts') if line.split()[2] == 'cgroup2']
+    return int(open(mounts[0] + open('/proc/self/cgroup').read().split('0::')[1].strip() + '/cpu.stat').read().split()[1])
+while cgroup_time() < 500_000: pass";
+
+fn the_cpu_time_of_the_cgroup_continues(fixture: &Fixture) {
     let mut job = Python::start(fixture, "A", "job", &[]);
-    let warnings = ["UDP port 4433"];
-    let plain = expect(fixture, "A", &["move", "job", "B"], 0);
-    assert!(warnings.iter().all(|warning| !plain.contains(warning)), "{plain}");
-    job.run(LOST_STATE);
-    assert_says(&expect(fixture, "A", &["move", "job", "A"], 0), &warnings);
+    job.run(CGROUP_TIME);
+    let mut before = 500_000;
+    fixture.back_and_forth("job", 2, |_| {
+        let now: u64 = job.run("cgroup_time()").parse().unwrap();
+        assert!(now > std::mem::replace(&mut before, now), "{now}");
+    });
 }
 
 const KEPT_STATE: &str = "
@@ -290,7 +344,8 @@ fn state_is_kept_refused_or_reported() {
         semaphore_operations_are_undone_at_an_exit_after_a_migration,
         pages_that_are_marked_during_a_migration_are_wiped_at_a_fork,
         an_mlock_during_a_migration_is_kept,
-        state_that_is_lost_causes_a_warning,
+        the_peers_of_a_reuseport_group_keep_their_sockets,
+        the_cpu_time_of_the_cgroup_continues,
         kept_state_causes_no_warning,
         a_queued_unix_request_does_not_repeat_the_freeze,
         a_sysctl_that_changes_during_a_migration_is_kept,
@@ -304,18 +359,18 @@ fn state_is_kept_refused_or_reported() {
 }
 
 #[test]
-fn a_soft_limit_is_kept_or_prevents_the_migration() {
+fn a_limit_is_kept_or_prevents_the_migration() {
     const CAP_SYS_RESOURCE: u32 = 24;
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "job", &[]);
     fixture.sh("B", &format!("prlimit --msgqueue=5000 --pid {}", fixture.daemon("B")));
-    let set = |soft| format!("import resource; resource.setrlimit(resource.RLIMIT_MSGQUEUE, ({soft}, 9000))");
-    job.run(&set(6000));
+    let set = |hard| format!("import resource; resource.setrlimit(resource.RLIMIT_MSGQUEUE, (4000, {hard}))");
+    job.run(&set(9000));
     let own = sys::proc::Proc::own().status(sys::proc::Task::Process(std::process::id())).expect("its status");
-    let mut expected = "(6000, 9000)";
+    let mut expected = "(4000, 9000)";
     if own.effective >> CAP_SYS_RESOURCE & 1 == 0 {
-        assert_says(&expect(&fixture, "A", &["move", "job", "B"], 3), &["RLIMIT_MSGQUEUE is 6000", "LimitMSGQUEUE="]);
-        job.run(&set(4000));
+        assert_says(&expect(&fixture, "A", &["move", "job", "B"], 3), &["RLIMIT_MSGQUEUE is 9000", "LimitMSGQUEUE="]);
+        job.run(&set(5000));
         expected = "(4000, 5000)";
     }
     fixture.back_and_forth("job", 1, |_| assert_eq!(job.run("resource.getrlimit(resource.RLIMIT_MSGQUEUE)"), expected));

@@ -366,7 +366,7 @@ pub struct Survey {
     pub needs_gateway: bool,
     /// Whether commands of `migd exec` are connected to their clients.
     pub has_exec: bool,
-    /// The state of its processes that a migration changes, one sentence each.
+    /// From a shim of release 0.5: the state of its processes that a migration changes, one sentence each.
     pub process_warnings: Vec<String>,
     /// The obstacles that apply only if the migration switches its TCP engine.
     pub switch_obstacles: Vec<Obstacle>,

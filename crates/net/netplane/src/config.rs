@@ -28,6 +28,8 @@ pub struct NetConfig {
     pub eth0: Option<OwnedFd>,
     /// One socket per uplink if the job may use multicast and broadcast, otherwise empty.
     pub multicast: Vec<MulticastSocket>,
+    /// The job's recent UDP flows.
+    pub udp_sessions: crate::UdpSessions,
     /// The node and device that are named in packet captures.
     pub site: CaptureSite,
     /// The job's user and group ID, for the rules of the node's firewall that match a socket's owner.
@@ -47,6 +49,7 @@ impl Default for NetConfig {
             eth0: None,
             added_calls: None,
             multicast: Vec::new(),
+            udp_sessions: Default::default(),
             site: CaptureSite::default(),
             owner: (0, 0),
         }

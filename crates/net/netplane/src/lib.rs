@@ -64,6 +64,7 @@ mod port_forward;
 mod pump;
 mod queues;
 mod random;
+mod recent;
 mod resolver;
 #[cfg(test)]
 mod samples;
@@ -84,6 +85,7 @@ pub use config::NetConfig;
 pub use engine::{Arrival, Engine};
 pub use error::NetError;
 pub use eth0::namespace::configure_namespace;
+pub use eth0::udp_sessions::{UdpSessionSurvey, UdpSessions, UdpSessionsImage};
 pub use eth0::udp_sockets::datagram_sockets;
 pub use filters::seccomp::filter;
 pub use home::{HomeConnection, HomeState, PeerNode, RelayStats, SharedHomeState};

@@ -211,6 +211,7 @@ impl JobEnvironment {
             eth0: Some(self.eth0.try_clone()?),
             added_calls: self.trapped.serve(&self.sandbox, self.listener.as_fd())?,
             multicast: if shared.file.spec.isolation.multicast { self.links.multicast()? } else { Vec::new() },
+            udp_sessions: shared.udp_sessions.clone(),
             owner: shared.file.spec.user.as_ref().map_or((0, 0), |user| (user.uid, user.gid)),
             site: CaptureSite { node: shared.file.node.name.clone(), device: self.links.device().to_string() },
         })

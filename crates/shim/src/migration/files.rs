@@ -40,7 +40,6 @@ pub fn survey(job: &Job, plan: &FilePlan) -> anyhow::Result<Survey> {
     survey.needs_gateway = !network.gateways.is_empty() || !network.rules.publish.is_empty();
     survey.has_network_rules = survey.needs_gateway || !network.rules.is_empty();
     survey.has_exec = job.stdio.execs().has_clients();
-    survey.process_warnings = tree.warnings()?;
     survey.obstacles =
         tree.blockers(&job.externals())?.iter().map(obstacles::of_blocker).chain(job.plane.obstacle()).collect();
     if sys::file_internals::load().is_err() {

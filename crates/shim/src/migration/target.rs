@@ -90,12 +90,12 @@ impl<'a> Phase<'a> {
             // sockets.
             (Phase::Receiving(receiving), Action::Prepare, Some(Message::ResidualEnd(end))) => {
                 receiving.sections.check(&end.sections)?;
-                let restored = receiving.make_network(shared, on_progress)?.restore(end)?;
+                let restored = receiving.make_network(shared, on_progress)?.restore(end, shared)?;
                 shared.check_memory()?;
                 (Phase::Restored(restored), Some(Event::Prepared))
             }
             (Phase::Networked(networked), Action::Prepare, Some(Message::ResidualEnd(end))) => {
-                let restored = networked.restore(end)?;
+                let restored = networked.restore(end, shared)?;
                 shared.check_memory()?;
                 (Phase::Restored(restored), Some(Event::Prepared))
             }
@@ -287,7 +287,8 @@ impl Receiving<'_> {
         let Processes { tree, sandbox } = self.processes;
         let mut parked = scopeguard::guard(Parked { tree, sandbox, network }, Parked::discard as _);
         parked.network.add_routes()?;
-        Ok(Box::new(Networked { claim: self.claim, parked, ends, sections: self.sections, steps }))
+        let (claim, sections, udp_sessions) = (self.claim, self.sections, streams.udp_sessions);
+        Ok(Box::new(Networked { claim, parked, ends, sections, udp_sessions, steps }))
     }
 }
 
@@ -339,6 +340,7 @@ struct Networked {
     parked: Guarded,
     ends: ProgramEnds,
     sections: Sections,
+    udp_sessions: netplane::UdpSessionsImage,
     steps: Steps,
 }
 
@@ -352,12 +354,13 @@ impl Networked {
     }
 
     /// Restores the processes from their image.
-    fn restore(mut self: Box<Self>, end: &ResidualEnd) -> anyhow::Result<Box<Restored>> {
+    fn restore(mut self: Box<Self>, end: &ResidualEnd, shared: &Shared) -> anyhow::Result<Box<Restored>> {
         self.steps.restart();
         self.sections.check(&end.sections)?;
         let image = self.sections.take(SectionKind::Tree)?;
         let image = TreeImage::from_bytes(&image).map_err(undecodable("the processes' image"))?;
         self.steps.end("decode");
+        shared.udp_sessions.restore(self.udp_sessions, &image.descriptors.group_members().collect());
         self.ends.restore(&mut self.parked.tree, image)?;
         self.steps.split_off("containers", self.parked.tree.container_time());
         self.steps.end("restore");

@@ -75,6 +75,9 @@ pub struct StdioImage {
     /// The state of the containers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub containers: Option<ContainersImage>,
+    /// The peers of the job's `SO_REUSEPORT` groups.
+    #[serde(default, skip_serializing_if = "netplane::UdpSessionsImage::is_empty")]
+    pub udp_sessions: netplane::UdpSessionsImage,
 }
 
 impl StdioImage {
@@ -432,6 +435,7 @@ impl Stdio {
             added,
             readers: state.readers.save(),
             containers: None,
+            udp_sessions: Default::default(),
         };
         drop(state);
         self.publish();

@@ -244,7 +244,7 @@ fn finish(image: &SocketImage, fd: OwnedFd, shares_port: bool) -> io::Result<Own
                 reuseport::direct_to(fd.as_fd(), member.index)?;
                 datagrams::fill(fd.as_fd(), image.domain, &image.queue, false)?;
             }
-            if !image.queue.is_empty() || member.program.is_some() {
+            if !image.queue.is_empty() || member.program.is_some() || member.index > 0 {
                 reuseport::restore_program(fd.as_fd(), member)?;
             }
         }

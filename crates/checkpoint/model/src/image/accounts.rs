@@ -26,6 +26,9 @@ pub struct ProcessAccount {
 /// The numbers in `/proc/PID/io`, in their order.
 pub type IoCounters = [u64; 7];
 
+/// The lines of `cpu.stat` of each of a job's cgroups, by the root of its container.
+pub type CgroupTimes = Vec<(String, Vec<(String, u64)>)>;
+
 /// A CPU clock, and the members of `struct rusage` that Linux fills in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceUsage {

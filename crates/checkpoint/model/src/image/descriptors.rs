@@ -634,6 +634,19 @@ pub struct GroupMember {
     pub index: u16,
     /// The group's classic BPF program.
     pub program: Option<ByteBuf>,
+    /// Its inode on the source.
+    #[serde(default)]
+    pub inode: u64,
+}
+
+impl TreeDescriptors {
+    /// The inode on the source and the index of each member of a group.
+    pub fn group_members(&self) -> impl Iterator<Item = (u64, u16)> {
+        self.files.iter().filter_map(|file| match &file.kind {
+            Kind::Socket(SocketImage { group: Some(member), .. }) => Some((member.inode, member.index)),
+            _ => None,
+        })
+    }
 }
 
 /// The ring through which a packet socket receives. Its slots are frames, or blocks with TPACKET_V3.

@@ -88,6 +88,9 @@ pub struct TreeImage {
     /// The start time of the job's init, as in an [`Account`].
     #[serde(default)]
     pub init_start_ticks: Option<u64>,
+    /// The CPU time of its cgroups.
+    #[serde(default)]
+    pub cgroup_times: accounts::CgroupTimes,
     /// Address spaces at the freeze.
     pub layout: Layout,
     /// Processes, parents before their children.

@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use checkpoint_model::clocks::TICK_NS;
-use checkpoint_model::image::accounts::{Account, IoCounters, ResourceUsage};
+use checkpoint_model::image::accounts::{Account, CgroupTimes, IoCounters, ResourceUsage};
 use rustc_hash::FxHashMap;
 use sys::libc;
 
@@ -28,6 +28,7 @@ struct Entries {
     carried: FxHashMap<Subject, Account>,
     /// By PID.
     io: FxHashMap<u32, IoCounters>,
+    cgroup_times: CgroupTimes,
     /// The results of [`Ledger::total`].
     shown: FxHashMap<Subject, ResourceUsage>,
 }
@@ -38,10 +39,11 @@ impl Ledger {
         &self,
         accounts: impl Iterator<Item = (Subject, Account)>,
         io: impl Iterator<Item = (u32, IoCounters)>,
+        cgroup_times: CgroupTimes,
     ) {
         let restored_ticks = (sys::process::clock_ns(libc::CLOCK_BOOTTIME) / TICK_NS).unsigned_abs();
-        *self.lock() =
-            Entries { restored_ticks, carried: accounts.collect(), io: io.collect(), shown: FxHashMap::default() };
+        let (carried, io) = (accounts.collect(), io.collect());
+        *self.lock() = Entries { restored_ticks, carried, io, cgroup_times, shown: FxHashMap::default() };
     }
 
     /// `None` if the subject was created on this node.
@@ -53,6 +55,11 @@ impl Ledger {
     pub fn carried_io(&self, process: u32, start_time: u64) -> IoCounters {
         let entries = self.lock();
         entries.io.get(&process).copied().filter(|_| start_time <= entries.restored_ticks).unwrap_or_default()
+    }
+
+    /// The counters of the cgroup of the container with this root.
+    pub fn carried_cgroup_times(&self, root: &str) -> Vec<(String, u64)> {
+        self.lock().cgroup_times.iter().find(|(known, _)| known == root).map(|(_, it)| it.clone()).unwrap_or_default()
     }
 
     /// Adds the carried usage to that on this node. No member of the result is lower than in an earlier one.

@@ -4,8 +4,6 @@
 //! | --- | --- |
 //! | `keys` | detects kernel keys |
 //! | `landlock` | detects threads confined by Landlock |
-//! | `warnings` | detects state whose loss doesn't prevent a migration |
 
 pub(crate) mod keys;
 pub(crate) mod landlock;
-pub(crate) mod warnings;

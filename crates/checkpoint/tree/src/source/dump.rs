@@ -260,6 +260,7 @@ impl Source {
         self.unaccepted.take(&mut descriptors, &job)?;
         let of_init = |stat: Stat| self.inside.account(Subject::Process(INIT), stat.start_time, Default::default());
         let init_start_ticks = self.inside.proc.stat(Task::Process(INIT)).ok().map(|stat| of_init(stat).start_ticks);
+        let cgroup_times = crate::process::accounting::cgroup_totals(&self.inside, &self.cgroup_files);
         // The clocks are read last: time that is counted twice makes a timer fire late, which is allowed, but never
         // early.
         let image = TreeImage {
@@ -269,6 +270,7 @@ impl Source {
             root_exit,
             last_pid,
             init_start_ticks,
+            cgroup_times,
             layout: Layout::default(),
             processes: images,
             descriptors,

@@ -51,10 +51,11 @@ use sys::proc::Task;
 
 use crate::files::large::{self, LargeFile};
 use crate::files::tmpfs::early::Sent;
-use crate::obstacles::{keys, landlock, warnings};
+use crate::obstacles::{keys, landlock};
 use crate::pause_heap::ItemCounts;
 use crate::preflight::offer::Offer;
 use crate::preflight::survey;
+use crate::process::accounting::CgroupFiles;
 use crate::process::dump::{StatusFiles, Unchanged};
 use crate::process::early_threads;
 use crate::process::lineage::Lineage;
@@ -115,6 +116,7 @@ pub struct Source {
     /// The settings of the job's namespaces.
     settings: Arc<Settings>,
     queue_directory: Option<QueueDirectory>,
+    cgroup_files: CgroupFiles,
     /// The value of [`External::landlock_calls`] when a probe last found no confined thread.
     landlock_calls: u64,
     /// The value of [`External::key_calls`] when a probe last found no key.
@@ -179,6 +181,7 @@ impl Source {
             early_files: Sent::default(),
             settings: Arc::default(),
             queue_directory: None,
+            cgroup_files: CgroupFiles::of(sandbox.inside()),
             landlock_calls: 0,
             key_calls: 0,
             scanner: Scanner::default(),
@@ -245,12 +248,7 @@ impl Source {
         if reasons.is_empty() { self.confined(external) } else { Ok(reasons) }
     }
 
-    /// Describes the state that the job seems to use and that a migration changes, one sentence each.
-    pub fn warnings(&self) -> Result<Vec<String>> {
-        Ok(warnings::find(&self.inside.living()?))
-    }
-
-    /// Like [`Source::warnings`], for changes during pre-copy that the dump has missed. Call it after the commit.
+    /// Describes the changes during pre-copy that the dump has missed, one sentence each. Call it after the commit.
     pub fn late_warnings(&self) -> Vec<String> {
         let sysctls = self.settings.missed(self.inside.init).into_iter();
         let sysctls =

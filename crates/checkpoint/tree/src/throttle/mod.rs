@@ -20,8 +20,6 @@ use checkpoint_sandbox::freeze::exec_guard::ExecGuard;
 use checkpoint_sandbox::freeze::interruption;
 use checkpoint_sandbox::view::SandboxView;
 use rustc_hash::FxHashMap;
-use sys::process::SchedulingAttributes;
-use sys::{Pid, libc};
 
 use budget::Budget;
 use hold::Hold;
@@ -215,13 +213,7 @@ impl Writer {
 
 /// Lets the calling thread preempt the job. If it woke late, writers would run, and stay paused, for too long.
 fn raise_priority() {
-    let this_thread = Pid::from_raw(0);
-    let policy = libc::SCHED_FIFO.cast_unsigned();
-    let real_time = SchedulingAttributes { policy, priority: 1, ..SchedulingAttributes::default() };
-    // A cgroup may have no real-time budget. Since Linux 6.12, a short slice also gets a thread scheduled early.
-    let fair = SchedulingAttributes { nice: -20, runtime: 100_000, ..SchedulingAttributes::default() };
-    let set = |attributes| sys::process::set_scheduling(this_thread, attributes);
-    if let Err(error) = set(&real_time).or_else(|_| set(&fair)) {
+    if let Err(error) = sys::process::prioritize_thread() {
         tracing::debug!(%error, "can't raise the priority of throttling, which will be less precise");
     }
 }

@@ -14,8 +14,8 @@ use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 
 use super::packet::{FlowKey, Kind, Packet};
-use super::recent::Recent;
 use super::services::ServicesImage;
+use crate::recent::Recent;
 
 /// Entries of closed connections are removed once the table has doubled, and has at least this size.
 const SWEEP_MIN: usize = 1024;

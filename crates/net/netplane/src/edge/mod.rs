@@ -15,7 +15,6 @@ mod endpoints;
 mod firewall;
 mod flows;
 mod packet;
-mod recent;
 mod rewrite;
 mod services;
 #[cfg(test)]

@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use super::endpoints::{AffinityImage, Choice, Endpoints};
 use super::packet::{FlowKey, Kind, Packet};
-use super::recent::Recent;
 use super::rewrite::Ends;
+use crate::recent::Recent;
 
 /// Mappings of closed connections are removed once the table has doubled, and has at least this size.
 const SWEEP_MIN: usize = 1024;

@@ -18,6 +18,7 @@ use crate::capture::Captures;
 use crate::capture::pcapng::Direction;
 use crate::eth0::ip_header::{Addresses, addresses_of};
 use crate::eth0::multicast::MulticastForwarder;
+use crate::eth0::udp_sessions::UdpSessions;
 
 /// Maximum packets forwarded per round.
 const PACKETS_PER_ROUND: usize = 64;
@@ -83,6 +84,7 @@ pub(crate) struct Eth0Forwarder {
     refused: u64,
     stray: u64,
     pub(crate) groups: MulticastForwarder,
+    sessions: UdpSessions,
 }
 
 impl Eth0Forwarder {
@@ -90,6 +92,7 @@ impl Eth0Forwarder {
         device: OwnedFd,
         addresses: Vec<IpAddr>,
         groups: MulticastForwarder,
+        sessions: UdpSessions,
     ) -> io::Result<Eth0Forwarder> {
         let device = Tap::from(device);
         let hardware_address = device.hardware_address()?;
@@ -105,6 +108,7 @@ impl Eth0Forwarder {
             refused: 0,
             stray: 0,
             groups,
+            sessions,
         })
     }
 
@@ -174,6 +178,9 @@ impl Eth0Forwarder {
         ethernet[..6].copy_from_slice(&self.hardware_address);
         // A dummy source MAC address. No frame is ever sent to it.
         ethernet[6] = 0x02;
+        if let Some(index) = self.sessions.note(packet) {
+            ethernet[8..12].copy_from_slice(&(u32::from(index) + 1).to_be_bytes());
+        }
         ethernet[12..].copy_from_slice(&kind);
         let sent = self.device.send(&[IoSlice::new(&header), IoSlice::new(&ethernet), IoSlice::new(packet)]);
         self.note(sent);

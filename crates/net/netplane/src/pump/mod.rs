@@ -172,7 +172,7 @@ impl Pump {
             Some(eth0) => {
                 let groups = MulticastForwarder::new(config.multicast);
                 groups.watch(&epoll, TOKEN_MULTICAST).map_err(watch("watch the node's networks for multicast"))?;
-                let forwarder = Eth0Forwarder::new(eth0, config.addresses.clone(), groups)
+                let forwarder = Eth0Forwarder::new(eth0, config.addresses.clone(), groups, config.udp_sessions)
                     .map_err(watch("get the MAC address of the job's eth0"))?;
                 epoll
                     .add(forwarder.as_fd(), TOKEN_ETH0, Interest::IN | Interest::EDGE)

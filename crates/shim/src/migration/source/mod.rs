@@ -86,6 +86,7 @@ struct Driver {
     target: NodeAddress,
     sockets: SocketPlacement,
     files: Files,
+    udp_sessions: netplane::UdpSessionSurvey,
     limits: api::MigrationLimits,
     /// The causes of the migration's failure, once they are known.
     obstacles: Vec<Obstacle>,
@@ -181,6 +182,11 @@ impl Driver {
             let refusal = MigrationOutcome::refused(blockers.iter().map(obstacles::of_blocker).collect());
             return Err((Box::new(job), MigrationEvent::Done(refusal)));
         }
+        let (init, network) = (job.sandbox.init_pid().as_raw(), job.sandbox.net_namespace());
+        let udp_sessions = match job.shared.udp_sessions.survey(init, network) {
+            Ok(survey) => survey,
+            Err(error) => return fail(job, ErrorKind::Internal, error_chain(&error)),
+        };
         // Restart the timer, so that the inspection doesn't count against the target.
         let hello_sent = hello_sent.and_then(|()| peer.arm(Timer::Hello));
         let outputs = Outputs::new(&job.stdio);
@@ -191,6 +197,7 @@ impl Driver {
             limits,
             precopy: Precopy::new(limits, &tree, progress.clone(), watchdog),
             files,
+            udp_sessions,
             obstacles: Vec::new(),
             tree: Some(tree),
             locks,

@@ -243,6 +243,7 @@ impl Driver {
         self.pause.timeline.enter(DowntimeCause::Processes);
         let frozen = self.job.stdio.freeze(&self.job.sandbox).and_then(|mut image| {
             image.containers = self.job.shared.containers.freeze(&self.job.sandbox)?;
+            image.udp_sessions = self.udp_sessions.image()?;
             if self.target.name == api::IN_FILE {
                 image.forget_readers();
             }

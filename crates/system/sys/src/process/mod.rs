@@ -267,6 +267,15 @@ pub fn set_scheduling(thread: Pid, attributes: &SchedulingAttributes) -> io::Res
     check(unsafe { libc::syscall(libc::SYS_sched_setattr, thread.as_raw(), &raw const attributes, 0) }).map(drop)
 }
 
+/// Makes the calling thread run as soon as it wakes up.
+pub fn prioritize_thread() -> io::Result<()> {
+    let policy = libc::SCHED_FIFO.cast_unsigned();
+    let real_time = SchedulingAttributes { policy, priority: 1, ..SchedulingAttributes::default() };
+    // A cgroup may have no real-time budget. Since Linux 6.12, a short slice also gets a thread scheduled early.
+    let fair = SchedulingAttributes { nice: -20, runtime: 100_000, ..SchedulingAttributes::default() };
+    set_scheduling(CALLER, &real_time).or_else(|_| set_scheduling(CALLER, &fair))
+}
+
 /// Sets the I/O priority of a thread (ioprio_set(2)).
 pub fn set_io_priority(thread: Pid, priority: i32) -> io::Result<()> {
     const IOPRIO_WHO_PROCESS: i32 = 1;

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 
 use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NlasIterator};
@@ -92,27 +93,68 @@ fn query_one(diag: &OwnedFd, inode: u64) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
+/// The size of `struct inet_diag_msg`, and the position of its inode.
+const INET_MESSAGE_BYTES: usize = 72;
+const INET_INODE_AT: usize = 68;
+
+/// Sends a `struct inet_diag_req_v2`. `states` has a bit for each state, and `flow` the ports and the addresses.
+pub(super) fn request_inet(
+    diag: &OwnedFd,
+    flags: u16,
+    (family, protocol): (i32, i32),
+    states: u32,
+    flow: &[u8],
+) -> io::Result<()> {
+    let mut request = header(72, flags);
+    request.extend([family as u8, protocol as u8, 0, 0]);
+    request.extend(states.to_ne_bytes());
+    request.extend(flow);
+    request.resize(64, 0);
+    // A cookie of all ones matches every socket.
+    request.extend([0xff; 8]);
+    fd::write(diag.as_fd(), &request).map(drop)
+}
+
+/// The `struct inet_diag_msg` of the socket that the kernel finds for these two addresses.
+pub(super) fn find_inet(diag: &OwnedFd, protocol: i32, ends: [SocketAddr; 2]) -> io::Result<Option<Vec<u8>>> {
+    let hosts = ends.map(|address| match address.ip() {
+        IpAddr::V4(host) => (u128::from(host.to_bits()) << 96).to_be_bytes(),
+        IpAddr::V6(host) => host.octets(),
+    });
+    let flow = [ends.map(|address| address.port().to_be_bytes()).as_flattened(), hosts.as_flattened()].concat();
+    let family = if ends[0].is_ipv6() { libc::AF_INET6 } else { libc::AF_INET };
+    request_inet(diag, 0, (family, protocol), u32::MAX, &flow)?;
+    let mut buffer = [0; 1024];
+    let length = fd::read(diag.as_fd(), &mut buffer)?;
+    match message(&buffer[..length])? {
+        (Response::Socket, size) => Ok(Some(buffer[16..size].to_vec())),
+        (Response::Done | Response::Failed(libc::ENOENT), _) => Ok(None),
+        (Response::Failed(code), _) => Err(io::Error::from_raw_os_error(code)),
+    }
+}
+
+/// The inode of the socket that gets a datagram from `remote` to `local`, unless it is connected. In a `SO_REUSEPORT` group
+/// it is the member that the hash selects, even if the group has a program.
+pub fn unconnected_udp_receiver(diag: &OwnedFd, local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u64>> {
+    const TCP_ESTABLISHED: u8 = 1;
+    // For UDP, the kernel takes the addresses as those of a packet.
+    let found = find_inet(diag, libc::IPPROTO_UDP, [remote, local])?;
+    let found = found.filter(|message| message.len() >= INET_MESSAGE_BYTES && message[1] != TCP_ESTABLISHED);
+    Ok(found.map(|message| word(&message, INET_INODE_AT).into()))
+}
+
 /// The shutdown flags, RCV_SHUTDOWN (1) and SEND_SHUTDOWN (2), of each UDP socket that has any, by inode. Empty if the
 /// kernel lacks UDP sock_diag.
 pub fn udp_shutdowns(diag: &OwnedFd) -> io::Result<HashMap<u64, u8>> {
-    /// Bytes of `struct inet_diag_req_v2` with its header, and of `struct inet_diag_msg`.
-    const REQUEST: u32 = 72;
-    const MESSAGE: usize = 72;
-    const INODE_AT: usize = 68;
     const INET_DIAG_SHUTDOWN: u16 = 8;
     let mut shutdowns = HashMap::new();
     for family in [libc::AF_INET, libc::AF_INET6] {
-        let mut request = header(REQUEST, NLM_F_DUMP);
-        request.extend([family as u8, libc::IPPROTO_UDP as u8, 0, 0]);
-        // Match all states, and leave the socket ID zero.
-        request.extend(u32::MAX.to_ne_bytes());
-        request.resize(REQUEST as usize, 0);
-        fd::write(diag.as_fd(), &request)?;
+        request_inet(diag, NLM_F_DUMP, (family, libc::IPPROTO_UDP), u32::MAX, &[])?;
         let result = each_response(diag, |message| {
-            let rest = message.get(MESSAGE..).unwrap_or_default();
+            let rest = message.get(INET_MESSAGE_BYTES..).unwrap_or_default();
             let shutdown = attributes(rest).find(|(kind, _)| *kind == INET_DIAG_SHUTDOWN);
             if let Some(shutdown @ 1..) = shutdown.and_then(|(_, body)| body.first().copied()) {
-                shutdowns.insert(u64::from(word(message, INODE_AT)), shutdown);
+                shutdowns.insert(u64::from(word(message, INET_INODE_AT)), shutdown);
             }
         });
         match result {

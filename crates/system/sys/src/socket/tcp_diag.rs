@@ -2,12 +2,10 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::os::fd::{AsFd, OwnedFd};
 
 use netlink_packet_core::NLM_F_DUMP;
 
-use super::diag::{self, Response, word};
-use crate::fd;
+use super::diag::{self, word};
 
 /// A set of TCP states, with a bit for each number of include/net/tcp_states.h.
 #[derive(Clone, Copy, Debug)]
@@ -45,43 +43,19 @@ impl TcpSocket {
 
 /// The sockets in these states.
 pub fn list(states: States) -> io::Result<Vec<TcpSocket>> {
-    let mut sockets = Vec::new();
+    let (diag, mut sockets) = (diag::open()?, Vec::new());
     for family in [libc::AF_INET, libc::AF_INET6] {
-        diag::each_response(&request(NLM_F_DUMP, family, states, &[])?, |message| sockets.extend(parse(message)))?;
+        diag::request_inet(&diag, NLM_F_DUMP, (family, libc::IPPROTO_TCP), states.0, &[])?;
+        diag::each_response(&diag, |message| sockets.extend(parse(message)))?;
     }
     Ok(sockets)
 }
 
 /// The connection with these addresses.
 pub fn find(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<TcpSocket>> {
-    let octets = |address: SocketAddr| match address.ip() {
-        IpAddr::V4(host) => (u128::from(host.to_bits()) << 96).to_be_bytes(),
-        IpAddr::V6(host) => host.octets(),
-    };
-    let flow =
-        [&local.port().to_be_bytes()[..], &remote.port().to_be_bytes(), &octets(local), &octets(remote)].concat();
-    let family = if local.is_ipv6() { libc::AF_INET6 } else { libc::AF_INET };
-    let mut buffer = [0; 1024];
-    let length = fd::read(request(0, family, States(u32::MAX), &flow)?.as_fd(), &mut buffer)?;
-    match diag::message(&buffer[..length])? {
-        // Without a connection, the kernel returns the listener.
-        (Response::Socket, size) => Ok(parse(&buffer[16..size]).filter(|socket| !socket.is_in(States::LISTENING))),
-        (Response::Done | Response::Failed(libc::ENOENT), _) => Ok(None),
-        (Response::Failed(code), _) => Err(io::Error::from_raw_os_error(code)),
-    }
-}
-
-/// Sends a `struct inet_diag_req_v2` on a new socket.
-fn request(flags: u16, family: i32, states: States, flow: &[u8]) -> io::Result<OwnedFd> {
-    let mut request = diag::header(72, flags);
-    request.extend([family as u8, libc::IPPROTO_TCP as u8, 0, 0]);
-    request.extend(states.0.to_ne_bytes());
-    request.extend(flow);
-    request.resize(64, 0);
-    // A cookie of all ones matches every socket.
-    request.extend([0xff; 8]);
-    let socket = diag::open()?;
-    fd::write(socket.as_fd(), &request).map(|_| socket)
+    let found = diag::find_inet(&diag::open()?, libc::IPPROTO_TCP, [local, remote])?;
+    // Without a connection, the kernel returns the listener.
+    Ok(found.and_then(|message| parse(&message)).filter(|socket| !socket.is_in(States::LISTENING)))
 }
 
 /// Decodes a `struct inet_diag_msg`.

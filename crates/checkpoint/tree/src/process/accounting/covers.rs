@@ -23,6 +23,7 @@ use sys::namespaces::mounts::{self, Propagation};
 use sys::proc::Task;
 use sys::{Pid, fd, helper_thread, libc, namespaces};
 
+use super::cgroup_times;
 use super::proc_files::{self, Files, Original};
 use crate::process::stubs::Stubs;
 
@@ -91,7 +92,27 @@ impl Covers {
         if !inside.containers.have_images() {
             covers.add_proc(Path::new("/"), 0).map_err(failed)?;
         }
+        covers.cover_cgroups().map_err(|error| Error::system("covering the job's cpu.stat", error))?;
         Ok(Some(covers))
+    }
+
+    fn cover_cgroups(&self) -> io::Result<()> {
+        let files = cgroup_times::find(&self.inside);
+        let Some(store) = self.store.as_ref().filter(|_| !files.is_empty()) else { return Ok(()) };
+        let of_init = File::open(format!("/proc/{}/ns/mnt", self.inside.init))?;
+        helper_thread::run("covers", || {
+            namespaces::unshare_fs()?;
+            files.iter().try_for_each(|file| {
+                namespaces::enter_namespaces(store.namespace.as_fd(), libc::CLONE_NEWNS)?;
+                let copy = mounts::copy(store.root.as_fd(), self.files.add_cgroup(file.clone()).as_bytes(), false)?;
+                namespaces::enter_namespaces(of_init.as_fd(), libc::CLONE_NEWNS)?;
+                match mounts::attach(copy.as_fd(), File::open("/")?.as_fd(), file.place.as_os_str().as_bytes()) {
+                    // The job doesn't see its cgroup.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                    attached => attached,
+                }
+            })
+        })
     }
 
     /// Registers the `/proc` that was just mounted in init's namespace, below `root`, for this PID namespace.

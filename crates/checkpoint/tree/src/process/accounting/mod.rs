@@ -7,11 +7,13 @@
 //! | module | corrects |
 //! | --- | --- |
 //! | [`covers`], [`proc_files`], [`proc_text`] | the files in `/proc/PID`, with FUSE files that are mounted over them |
+//! | [`cgroup_times`] | `cpu.stat` of the job's cgroups, with such files too |
 //! | [`redirects`] | the system calls of the C library and the vDSO, with code in the process |
 //! | [`crate::trapped`] | all other system calls, in the shim |
 //!
 //! A job has none of this before its first restore.
 
+mod cgroup_times;
 mod covers;
 mod proc_files;
 mod proc_text;
@@ -31,6 +33,7 @@ use sys::memory::vm::Mapping;
 use sys::proc::Task;
 use sys::process::usage_routine;
 
+pub(crate) use cgroup_times::{CgroupFiles, totals as cgroup_totals};
 pub(crate) use covers::Covers;
 pub(crate) use proc_files::is_available as has_fuse;
 pub(crate) use redirects::{CALLS, MAPPING, ROUTINE, Redirects, added_ticks};
@@ -97,5 +100,5 @@ pub(crate) fn record(inside: &SandboxView, image: &TreeImage) {
         }
     }
     let io = image.processes.iter().filter_map(|process| Some((process.process, process.account?.io)));
-    inside.ledger.fill(accounts.into_iter(), io);
+    inside.ledger.fill(accounts.into_iter(), io, image.cgroup_times.clone());
 }

@@ -1,4 +1,5 @@
-//! A FUSE file system with copies of the files in `/proc/PID`, which have a task's own start time and its whole usage.
+//! A FUSE file system with copies of the files in `/proc/PID`, which have a task's own start time and its whole usage. It
+//! also has the `cpu.stat` of the job's cgroups.
 //!
 //! Each read from the beginning reads the real file, so all other fields are current.
 
@@ -23,6 +24,7 @@ use sys::Pid;
 use sys::namespaces::mounts::{self, Attributes};
 use sys::proc::{Proc, Task};
 
+use super::cgroup_times::{self, CpuStat};
 use super::proc_text;
 
 const DEVICE: &str = "/dev/fuse";
@@ -48,18 +50,40 @@ pub(super) struct Original {
     pub subject: Subject,
 }
 
+#[derive(Clone, Debug)]
+enum Covered {
+    Task(Original),
+    Cgroup(CpuStat),
+}
+
+impl Covered {
+    fn path(self) -> PathBuf {
+        match self {
+            Covered::Task(Original { path, .. }) | Covered::Cgroup(CpuStat { real: path, .. }) => path,
+        }
+    }
+}
+
 /// The files, by their inode numbers, which are also their names.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Files(Arc<Mutex<HashMap<u64, Original>>>);
+pub(super) struct Files(Arc<Mutex<HashMap<u64, Covered>>>);
 
 impl Files {
     /// Returns the new file's name.
     pub fn add(&self, id: CoverId, original: Original) -> String {
-        lock(&self.0).insert(id.inode(), original);
+        lock(&self.0).insert(id.inode(), Covered::Task(original));
         id.inode().to_string()
     }
 
-    fn get(&self, inode: INodeNo) -> Result<Original, Errno> {
+    /// As [`Files::add`]. Its inode number is below those of the tasks' files.
+    pub fn add_cgroup(&self, file: CpuStat) -> String {
+        let mut all = lock(&self.0);
+        let inode = INodeNo::ROOT.0 + 1 + all.len() as u64;
+        all.insert(inode, Covered::Cgroup(file));
+        inode.to_string()
+    }
+
+    fn get(&self, inode: INodeNo) -> Result<Covered, Errno> {
         lock(&self.0).get(&inode.0).cloned().ok_or(Errno::ENOENT)
     }
 }
@@ -91,7 +115,7 @@ impl Server {
     fn attributes(&self, ino: INodeNo) -> Result<FileAttr, Errno> {
         let (kind, real) = match ino {
             INodeNo::ROOT => (FileType::Directory, None),
-            _ => (FileType::RegularFile, fs::metadata(self.files.get(ino)?.path).ok()),
+            _ => (FileType::RegularFile, fs::metadata(self.files.get(ino)?.path()).ok()),
         };
         let (uid, gid) = real.as_ref().map_or((0, 0), |real| (real.uid(), real.gid()));
         let perm = real.as_ref().map_or(0o444, |real| (real.mode() & 0o777) as u16);
@@ -118,9 +142,15 @@ impl Server {
     }
 
     fn text(&self, request: &Request, inode: INodeNo, mut file: &File) -> Result<Vec<u8>, Errno> {
-        let Original { file: kind, process: (process, pid), subject, .. } = self.files.get(inode)?;
         let mut real = Vec::with_capacity(4096);
         file.rewind().and_then(|()| file.read_to_end(&mut real))?;
+        let Original { file: kind, process: (process, pid), subject, .. } = match self.files.get(inode)? {
+            Covered::Task(original) => original,
+            Covered::Cgroup(CpuStat { container, .. }) => {
+                let carried = self.ledger.carried_cgroup_times(&container);
+                return Ok(cgroup_times::add(&String::from_utf8_lossy(&real), &carried).into_bytes());
+            }
+        };
         // The read has succeeded, so the restored task still exists, and its start time needs no check.
         let carried = |subject| self.ledger.carried(subject, 0);
         let usage = |subject| carried(subject).unwrap_or_default().usage;
@@ -189,7 +219,7 @@ impl Filesystem for Server {
         if flags.acc_mode() != OpenAccMode::O_RDONLY {
             return reply.error(Errno::EACCES);
         }
-        match self.files.get(inode).and_then(|original| Ok(File::open(original.path)?)) {
+        match self.files.get(inode).and_then(|original| Ok(File::open(original.path())?)) {
             Ok(file) => {
                 let handle = u64::from(file.as_raw_fd().unsigned_abs());
                 lock(&self.open).insert(handle, (file, Vec::new()));

@@ -22,7 +22,7 @@ use sys::net::tun::Tun;
 
 use self::prober::Prober;
 use super::packet::{FlowKey, Kind, Packet};
-use super::recent::Recent;
+use crate::recent::Recent;
 
 /// How long an answer applies to further connections between the same hosts and to the same port.
 const ANSWER_LIFETIME: Duration = Duration::from_millis(100);
