@@ -25,8 +25,18 @@ impl Python {
     /// When it doesn't start.
     #[must_use]
     pub fn start(fixture: &Fixture, node: &str, name: &str, options: &[&str]) -> Python {
+        Python::start_in(fixture, node, name, "/", options)
+    }
+
+    /// As [`Python::start`], in a working directory.
+    ///
+    /// # Panics
+    /// When it doesn't start.
+    #[must_use]
+    pub fn start_in(fixture: &Fixture, node: &str, name: &str, directory: &str, options: &[&str]) -> Python {
         let arguments =
-            [&["run", "-d", "-w", "/", "--name", name], options, &["--", "/usr/bin/python3", "-c", SOURCE]].concat();
+            [&["run", "-d", "-w", directory, "--name", name], options, &["--", "/usr/bin/python3", "-c", SOURCE]]
+                .concat();
         expect(fixture, node, &arguments, 0);
         Python::connect(fixture, node, name)
     }

@@ -81,8 +81,9 @@ pub use jobs::status::{
     SocketListing, StorageHealth, StoreHealth,
 };
 pub use jobs::storage::{
-    CopyStatus, CopyView, FileIdentity, JobStorage, Mount, NodeSource, RequestedSource, Source, StorageFile,
-    StorageRequest, StorageSnapshot, VolumeConversion, VolumeList, VolumeRequest, VolumeView,
+    CopyStatus, CopyView, FetchReport, FileIdentity, FileRecordPage, JobStorage, Mount, NodeSource, RecordedFiles,
+    RequestedSource, Source, StorageFile, StorageRequest, StorageSnapshot, VolumeConversion, VolumeList, VolumeRequest,
+    VolumeView,
 };
 pub use migration::downtime_cause::DowntimeCause;
 pub use migration::figures::{LinkQuality, Prediction, Rates};

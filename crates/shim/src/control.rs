@@ -241,6 +241,13 @@ impl Server {
                 shared.stdio.borrow().iter().for_each(|stdio| stdio.append_notice(&line));
                 connection.send(&Reply::Ok(())).await
             }
+            ShimRequest::FileRecord { after, is_new_pass } => {
+                connection.send(&Reply::from(shared.files.page(after, is_new_pass).await)).await
+            }
+            ShimRequest::NoteFiles(paths) => {
+                shared.files.note(&paths);
+                connection.send(&Reply::Ok(())).await
+            }
             // One within another.
             ShimRequest::Encrypted { .. } => Err(io::ErrorKind::InvalidData.into()),
         }
@@ -401,6 +408,7 @@ impl Server {
             pages_at: self.shared.pages_at(),
             health: self.shared.health.report(),
             has_notified: *self.shared.upgrades.has_notified.borrow(),
+            has_file_record: self.shared.files.get().is_some(),
         }
     }
 

@@ -9,6 +9,7 @@
 //! | stdio | copies the job's standard input and output ([`stdio`]) |
 //! | exec | one for each additional command in the job; copies its streams ([`exec`]) |
 //! | lease | kills a job with automatic failover when its [`lease`] expires |
+//! | file reader, file keeper | record the files that the job uses ([`job::file_record`]) |
 //! | net | the packet pump and the bridge ([`netplane`]) |
 //! | pager, page fetcher, page server | transfer missing pages during post-copy |
 //!
@@ -126,6 +127,7 @@ struct Shared {
     /// The job's cgroup, if the daemon manages cgroups.
     group: OnceLock<JobCgroup>,
     udp_sessions: netplane::UdpSessions,
+    files: job::file_record::FileRecord,
     /// The connections to other nodes' shims.
     peers: Peers,
     /// The additional connections from the other shim of a migration.
@@ -176,6 +178,7 @@ impl Shared {
             group,
             peers,
             udp_sessions: netplane::UdpSessions::default(),
+            files: job::file_record::FileRecord::default(),
             channels: Channels::default(),
             paging: migration::Paging::default(),
             liveness: migration::liveness::Liveness::default(),

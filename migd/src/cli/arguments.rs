@@ -70,6 +70,8 @@ pub enum Command {
     /// Copy files between a job and this machine
     #[command(after_help = super::examine::cp::CP_HELP)]
     Cp(super::examine::cp::CpArgs),
+    /// Bring the files that a job has written on other nodes to this one
+    Fetch(super::examine::fetch::FetchArgs),
     /// Connect to the standard streams of a running job
     Attach(super::examine::attach::AttachArgs),
     /// Capture a job's network packets

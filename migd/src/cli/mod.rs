@@ -34,6 +34,7 @@ pub fn main() -> ExitCode {
         Some(node_net::gateway::KEEPER_COMMAND) => return node_net::gateway::keeper_main(),
         Some(daemon::relay::COMMAND) => return daemon::relay::main(),
         Some(daemon::guard::COMMAND) => return daemon::guard::main(),
+        Some(file_record::watcher::COMMAND) => return file_record::watcher::main(),
         _ => {}
     }
     completion::serve(definition);
@@ -106,6 +107,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Restart(args) => block_on(run::upgrade::restart(&target, args)),
         Command::Exec(args) => block_on(examine::exec::exec(&target, args)),
         Command::Cp(args) => block_on(examine::cp::cp(&target, args)),
+        Command::Fetch(args) => block_on(examine::fetch::fetch(&target, args)),
         Command::PortForward(args) => block_on(examine::port_forward::forward(&target, args)),
         Command::Pcap(args) => block_on(examine::pcap::capture(&target, args)),
         Command::Inspect(args) => block_on(examine::inspect::inspect(&target, args)),

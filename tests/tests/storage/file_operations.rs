@@ -107,7 +107,16 @@ impl Scenario {
     }
 }
 
-fn compare_with_one_disk(is_managed: bool) {
+/// Where the job's files are.
+#[derive(PartialEq, Eq)]
+enum Place {
+    Managed,
+    Directory,
+    NoVolume,
+}
+
+fn compare_with_one_disk(place: Place) {
+    let is_managed = place == Place::Managed;
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse::<u64>().expect("a number"));
     let (seed, time) = (number("FILES_SEED", 1).to_string(), Duration::from_secs(number("FILES_SECONDS", 6)));
     println!("FILES_SEED={seed}");
@@ -119,7 +128,8 @@ fn compare_with_one_disk(is_managed: bool) {
         false => fixture.sh("A", &format!("mkdir {DATA}")),
     };
     let program = ["/usr/bin/python3", PROGRAM, DATA, &seed, &trace, &stop_file, kind];
-    let _ = fixture.migd_output("A", &[&["run", "-d", "--name", "job", "-v", &volume, "--"], &program[..]].concat());
+    let options = if place == Place::NoVolume { ["-w", "/"] } else { ["-v", &volume] };
+    let _ = fixture.migd_output("A", &[&["run", "-d", "--name", "job"], &options[..], &["--"], &program[..]].concat());
     fixture.wait_for_log("A", "job", "ready");
     let job = fixture.lab.jobs("A").expect("the jobs").remove(0).id;
     let mut scenario = Scenario {
@@ -163,11 +173,17 @@ fn compare_with_one_disk(is_managed: bool) {
 #[test]
 #[ignore = "slow: repeats the operations of the managed volume"]
 fn a_directory_volume_behaves_like_a_single_disk() {
-    compare_with_one_disk(false);
+    compare_with_one_disk(Place::Directory);
+}
+
+#[test]
+#[ignore = "slow: repeats the operations of the managed volume"]
+fn a_directory_that_is_no_volume_behaves_like_a_single_disk() {
+    compare_with_one_disk(Place::NoVolume);
 }
 
 #[test]
 #[ignore = "slow: takes 15 seconds or more"]
 fn a_managed_volume_behaves_like_a_single_disk_and_keeps_inodes_and_order() {
-    compare_with_one_disk(true);
+    compare_with_one_disk(Place::Managed);
 }

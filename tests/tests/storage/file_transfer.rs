@@ -68,10 +68,6 @@ fn a_servers_data_is_copied_in_both_directions() {
     let server = scenario.redis();
     let mut client = Counter::new(&scenario.fixture, server);
     client.steps(100);
-    // Without --ship the migration is refused before the pause.
-    let refused = scenario.ship("B", &[]);
-    assert_eq!(refused.status.code(), Some(REFUSED), "{}", text(&refused.stderr));
-    assert!(text(&refused.stderr).contains("--ship"), "{}", text(&refused.stderr));
     for _ in 0..2 {
         scenario.ship_all("B");
         let left = writes(&scenario.data);

@@ -9,6 +9,7 @@ mod full_disks;
 mod kept_writes;
 mod node_files;
 mod open_files;
+mod own_files;
 mod standby;
 mod standby_integrity;
 mod volume_safety;

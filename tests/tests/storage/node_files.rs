@@ -18,12 +18,11 @@ os.symlink('/etc/passwd', '/run/web/config'); open('/run/web/web.pid', 'w').writ
     for (from, to) in [("A", "B"), ("B", "A")] {
         job.run(&format!("open('/run/web/state', 'w').write('{from}')"));
         let before = fixture.sh(from, list);
-        let output = expect(&fixture, "A", &["drain", from], 0);
-        assert_eq!(output.contains("web: node B doesn't get all of /run/other,"), from == "A", "{output}");
+        expect(&fixture, "A", &["drain", from], 0);
         assert_eq!(fixture.sh(to, list), before);
         expect(&fixture, "A", &["undrain", from], 0);
     }
-    fixture.sh("B", "test ! -e /run/older -a ! -e /run/other/key");
+    fixture.sh("B", "test ! -e /run/older -a ! -e /run/other");
 }
 
 #[test]

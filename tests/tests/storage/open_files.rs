@@ -33,16 +33,14 @@ fn cloned_disks_are_not_taken_for_shared_ones() {
     // A file that both nodes have with the same inode number and times.
     let file = fixture.sh("A", "find /var/lib/postgresql -name PG_VERSION | head -n 1");
     job.run(&format!("file = open('{}', 'r+b', buffering=0)", file.trim()));
-    assert_eq!(refusal(&fixture, &[]), ["file_not_shared"]);
     // A mapping counts without its descriptor.
     job.run("libc = ctypes.CDLL(None); libc.mmap.restype = ctypes.c_void_p\nmemory = libc.mmap(None, 2, 3, 1, file.fileno(), 0); file.close()");
-    assert_eq!(refusal(&fixture, &[]), ["file_not_shared"]);
     job.run("ctypes.memmove(memory, b'99', 2)");
+    assert_eq!(refusal(&fixture, &[]), ["path_taken"]);
     assert_eq!(refusal(&fixture, &["--ship"]), ["path_taken"]);
     fixture.sh("B", &format!("rm {file}"));
-    expect(&fixture, "A", &["move", "job", "B", "--ship"], 0);
+    expect(&fixture, "A", &["move", "job", "B"], 0);
     job.run("ctypes.memmove(memory, b'7', 1)");
-    // The option stays with the job.
     expect(&fixture, "A", &["drain", "B"], 0);
     assert_eq!(job.run("ctypes.string_at(memory, 2)"), "b'79'");
     assert!(fixture.sh("A", &format!("cat {file}")).starts_with("79"));
@@ -54,7 +52,6 @@ fn files_and_directories_that_are_read_must_be_equal() {
     fixture.sh("A", "mkdir /srv/site /srv/spool; echo ours >/srv/site/page; echo mail >/srv/spool/1");
     let mut job = Python::start(&fixture, "A", "job", &[]);
     job.run("page = open('/srv/site/page')");
-    assert_eq!(refusal(&fixture, &[]), ["file_missing"]);
     fixture.sh("B", "mkdir /srv/site; echo them >/srv/site/page");
     let modified = fixture.sh("A", "stat -c %y /srv/site/page");
     fixture.sh("B", &format!("touch -d '{}' /srv/site/page", modified.trim()));
@@ -62,13 +59,15 @@ fn files_and_directories_that_are_read_must_be_equal() {
     fixture.sh("B", "echo ours >/srv/site/page");
 
     job.run("libc = ctypes.CDLL(None); watcher = libc.inotify_init(); libc.inotify_add_watch(watcher, b'/srv/spool', 0x100)");
-    assert_eq!(refusal(&fixture, &[]), ["directory_differs"]);
     fixture.sh("B", "mkdir /srv/spool; echo liam >/srv/spool/1");
+    assert_eq!(refusal(&fixture, &[]), ["file_differs", "directory_differs"]);
+    fixture.sh("B", "mv /srv/spool/1 /srv/spool/2");
     assert_eq!(refusal(&fixture, &[]), ["directory_differs"]);
-    fixture.sh("B", "echo mail >/srv/spool/1");
+    fixture.sh("B", "rm -r /srv/spool");
     for (node, part) in [("B", "our"), ("A", "s\n")] {
         expect(&fixture, "A", &["move", "job", node], 0);
         assert_eq!(job.run("os.read(page.fileno(), 3).decode()"), part);
+        assert_eq!(job.run("open('/srv/spool/1').read()"), "mail\n");
     }
 }
 
@@ -78,11 +77,10 @@ fn a_data_directory_is_not_copied_in_part() {
     let mut job = Python::start(&fixture, "A", "job", &[]);
     for directory in ["/srv/db", "/tmp/db"] {
         job.run(&format!("os.makedirs('{directory}/wal'); os.chdir('{directory}'); open('table', 'w').write('rows'); wal = open('wal/1', 'a')"));
-        assert_eq!(refusal(&fixture, &["--ship"])[0], "data_directory");
-        assert_says(
-            &expect(&fixture, "A", &["move", "job", "B"], REFUSED),
-            &[&format!("migd move job B --volume {directory}\n")],
-        );
+        for node in ["B", "A"] {
+            expect(&fixture, "A", &["move", "job", node], 0);
+            assert_eq!(job.run("open('table').read()"), "rows");
+        }
     }
     for node in ["B", "A"] {
         expect(&fixture, "A", &["move", "job", node, "--volume", "/tmp/db"], 0);
@@ -107,7 +105,7 @@ fn temporary_files_logs_sockets_and_fifos_need_no_option() {
     assert_eq!(job.run("open('/tmp/scratch').read(), os.read(fifo, 9)"), r"('A\nB\nA\n', b'queued')");
     assert_eq!(
         fixture.sh("B", "stat -c '%u %a' /var/log/app /var/log/app/access /run/app; cat /var/log/app/access"),
-        "33 750\n33 640\n33 750\nB\n"
+        "33 750\n33 640\n33 750\nA\nB\nA\n"
     );
     assert_says(&fixture.sh("B", "cat /var/log/syslog"), &["on B"]);
 }

@@ -125,7 +125,10 @@ pub struct JobStorage {
     /// In a restore: the targets of the other mounts that must have a certain `st_dev`, with that number.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub needed_devices: BTreeMap<String, u64>,
-    /// The directories in /run that earlier migrations have found to be the job's.
+    /// Whether it arrives with a record of the node's files that it has used. Release 0.5 kept none.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_file_record: bool,
+    /// For a job without such a record: the directories in /run that earlier migrations have found to be the job's.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub run_directories: Vec<crate::migration::FilePath>,
     /// The image of a container. The volume that is [mounted at `/`](Mount::is_root) is its writable layer.
@@ -197,6 +200,7 @@ impl JobStorage {
             allow_lock_gap,
             needs_root_devices: _,
             needed_devices: _,
+            has_file_record: _,
             run_directories: _,
             image,
             added_images,
@@ -309,7 +313,42 @@ pub struct StorageSnapshot {
     /// In a request to restore: the checkpoint's packed `checkpoint::Offer`, whose libraries the target is to check.
     #[serde(with = "crate::wire::base64_bytes", skip_serializing_if = "Vec::is_empty")]
     pub offer: Vec<u8>,
+    /// The files that the job has used outside its mounts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recorded: Option<RecordedFiles>,
 }
+
+/// A job's record of files at a checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordedFiles {
+    /// The node that has the files.
+    pub node: String,
+    /// The whole record.
+    pub record: FileRecordPage,
+    /// The files that the job has written last, with their mtimes in milliseconds since 1970.
+    pub samples: Vec<(crate::migration::FilePath, u64)>,
+}
+
+/// The result of `migd fetch`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FetchReport {
+    /// The job's name.
+    pub job: String,
+    /// Its node.
+    pub from: String,
+    /// The node that has got the files.
+    pub to: String,
+    /// The number of files outside its volumes that have changed there.
+    pub files: u64,
+    /// The directory volumes that have moved there.
+    pub directories: Vec<String>,
+    /// Those that stay with the running job.
+    pub in_use: Vec<String>,
+}
+
+/// Encoded `file_record::Page`s.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileRecordPage(#[serde(with = "crate::wire::base64_bytes")] pub Vec<u8>);
 
 /// Those parts of a file's identity that a job depends on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -383,6 +383,9 @@ pub struct FilePlan {
     pub covered: Vec<FilePath>,
     /// Directories and files that are being copied, and so change on the target until the last round.
     pub copied: Vec<FilePath>,
+    /// Directories in which the job has written other files that are copied. Any file there may change likewise.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub changing: Vec<FilePath>,
     /// Directories and files that the target shares through a network file system.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub on_network: Vec<FilePath>,
@@ -395,6 +398,9 @@ pub struct FilePlan {
     pub differing: Vec<FilePath>,
     /// Whether the daemon must run a last round during the pause, even if there are no unplanned files.
     pub has_last_round: bool,
+    /// The position in the job's record of files up to which the plan accounts for it. Later changes need a last round too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub record_cursor: Option<u64>,
     /// Whether files that are open for writing must be settled even in the covered directories.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub checks_identity: bool,

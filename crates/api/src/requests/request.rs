@@ -142,6 +142,8 @@ requests! {
     /// [`MigrationEvent`]s follow the response. It passes a connection, on which the client acts as the target shim of
     /// a migration.
     Checkpoint { job: String, #[serde(default)] ignore_file_identity: bool } -> CheckpointBegun,
+    /// Brings the files that a job has written to this node, unless the job was `started_on` another.
+    FetchFiles { job: String, started_on: Option<String> } -> crate::FetchReport,
     /// Reads the state that a job's files had at its last checkpoint.
     CheckpointStorage { job: JobId } -> Option<StorageSnapshot>,
     /// Restores a job from a file; the client acts as the source shim of a migration. For `allow_stale_ms`, see

@@ -194,6 +194,11 @@ pub enum ShimRequest {
     SocketMemory,
     /// Adds a line from migd to the job's standard error. Reply: `()`.
     Notice(String),
+    /// Reads the job's record of files after a position. A new pass first waits for the operations so far. Reply:
+    /// [`crate::FileRecordPage`].
+    FileRecord { after: u64, is_new_pass: bool },
+    /// Adds files to that record which the daemon has written for the job. Reply: `()`.
+    NoteFiles(Vec<crate::FilePath>),
 }
 
 impl ShimRequest {
@@ -231,6 +236,9 @@ pub struct ShimStatus {
     /// Whether the job has sent `READY=1`, if this shim has started it with `--notify`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_notified: Option<bool>,
+    /// Whether it serves [`ShimRequest::FileRecord`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_file_record: bool,
 }
 
 /// The state of a shim.

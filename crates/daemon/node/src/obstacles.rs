@@ -8,7 +8,7 @@ use balance::placement::Violation;
 use checkpoint::Mismatch;
 use host::text::ShellWord;
 use volumes::transfer::Conflict;
-use volumes::{Side, StorageError};
+use volumes::{Side, StorageError, User};
 
 /// The job and the nodes that an obstacle is about.
 #[derive(Debug, Clone)]
@@ -58,6 +58,16 @@ pub enum Reason {
         /// A file that it doesn't have open, if there is one.
         closed: Option<PathBuf>,
     },
+    /// The target has another entry at a path that the job has used, or at `count` such paths.
+    ListedFile { path: PathBuf, usage: FileUse, conflict: Conflict, count: usize },
+    /// Another program of the source writes to a file that would be copied.
+    Contended { path: PathBuf, user: Option<User> },
+    /// The job's record of files is incomplete, for this reason.
+    FilesUnknown(String),
+    /// The job has a restart policy, and the target lacks this file of its command.
+    NoRestart(PathBuf),
+    /// The target runs release 0.5, which can't take this closed file.
+    OutdatedTarget(PathBuf),
     /// The job reads a file that the target lacks.
     FileMissing(PathBuf),
     /// The job reads a file that differs at the target.
@@ -98,6 +108,14 @@ pub enum Reason {
         part: &'static str,
         loss: IdentityLoss,
     },
+}
+
+/// What a job has done with a file outside its volumes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FileUse {
+    Needed,
+    Written,
+    Removed,
 }
 
 /// Why a file's identity would change.
@@ -197,6 +215,45 @@ impl Participants {
                     }
                 }
             }
+            Reason::ListedFile { path, usage, conflict: Conflict::ForeignData(_), count } => {
+                self.own_file(&path, usage, count)
+            }
+            Reason::ListedFile { path, conflict, .. } => self.conflict(&path, conflict),
+            Reason::Contended { path, user } => {
+                let writer = user.map_or_else(
+                    || format!("another program on node {source} has also written to it within the last hour"),
+                    |user| format!("process {} ({}) on node {source} also writes to it", user.pid, user.command),
+                );
+                lasting(
+                    "file_contended",
+                    format!(
+                        "the job uses {}, and {writer}, so a copy on node {target} would miss those changes",
+                        path.display()
+                    ),
+                    format!(
+                        "put the file on shared storage; or, if the job can do without them: {}",
+                        migrate("--ship")
+                    ),
+                )
+            }
+            Reason::FilesUnknown(cause) => lasting(
+                "files_unknown",
+                format!("the files that the job has written outside its volumes are unknown, because {cause}"),
+                format!("if it needs none that it has closed: {}", migrate("--ship")),
+            ),
+            Reason::NoRestart(path) => lasting(
+                "no_restart",
+                format!("the job could not restart on node {target}, which has no {}", path.display()),
+                format!("install it on node {target}, or use another node"),
+            ),
+            Reason::OutdatedTarget(path) => lasting(
+                "old_release",
+                format!(
+                    "the job has written {}, and node {target} runs a release of migd that takes only open files",
+                    path.display()
+                ),
+                format!("upgrade node {target}; or, to leave the closed files on node {source}: {}", migrate("--ship")),
+            ),
             Reason::FileMissing(path) => lasting(
                 "file_missing",
                 format!("node {target} has no {}, which the job has open", path.display()),
@@ -205,7 +262,9 @@ impl Participants {
             Reason::FileDiffers(path) => lasting(
                 "file_differs",
                 format!("{}, which the job has open, differs on node {target}", path.display()),
-                format!("replace it on node {target} with the file from node {source}"),
+                format!(
+                    "use a node that has the same file, or start the job again there: migd stop {job} && migd start {job} --on {target}"
+                ),
             ),
             Reason::DirectoryDiffers { directory, path } => lasting(
                 "directory_differs",
@@ -261,6 +320,25 @@ impl Participants {
     /// The remedy for a job that can't have the kernel TCP engine on the target.
     pub fn use_user_tcp(&self) -> String {
         format!("use the user-space engine: migd move {} {} --tcp user", self.job, self.target)
+    }
+
+    /// The obstacle of the target's own file at a path that the job has used.
+    fn own_file(&self, path: &Path, usage: FileUse, count: usize) -> Obstacle {
+        let Participants { job, target, .. } = self;
+        let (code, done) = match usage {
+            FileUse::Needed => ("file_differs", "needs"),
+            FileUse::Written => ("path_taken", "has written"),
+            FileUse::Removed => ("path_taken", "has removed"),
+        };
+        let others = if count > 1 { format!(" ({count} paths conflict)") } else { String::new() };
+        let message =
+            format!("the job {done} {}, and node {target} has another file of its own there{others}", path.display());
+        Obstacle::new(code, message).remedy(match usage {
+            FileUse::Needed => format!(
+                "use another node; or, if the job can use the files of node {target}: migd move {job} {target} --ship"
+            ),
+            _ => format!("if it is not needed, move it aside on node {target}: {}", move_away(path)),
+        })
     }
 
     fn identity(&self, file: &str, part: &str, loss: IdentityLoss) -> Obstacle {

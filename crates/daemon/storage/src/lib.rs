@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | [`archives`] | exports and imports of volumes, and `migd cp` |
 //! | [`commands`] | `migd volume` |
+//! | [`results`] | `migd fetch` |
 //! | [`attach`] | gives a job its volumes and mounts, and fetches the current copies |
 //! | [`containers`] | images and writable layers |
 //! | [`deletion`] | deletes copies on all nodes |
@@ -50,6 +51,7 @@ pub mod disks;
 pub mod files;
 pub mod link;
 pub mod plan;
+pub mod results;
 pub mod snapshot;
 pub mod transfer;
 pub mod upkeep;

@@ -34,8 +34,8 @@ pub struct NetConfig {
     pub site: CaptureSite,
     /// The job's user and group ID, for the rules of the node's firewall that match a socket's owner.
     pub owner: (u32, u32),
-    /// Receives the calls of clock_gettime(2), getrusage(2), times(2) and sched_setaffinity(2), if the caller has added
-    /// them to the filter.
+    /// Receives the calls of clock_gettime(2), getrusage(2), times(2), sched_setaffinity(2) and truncate(2), if the caller
+    /// has added them to the filter.
     pub added_calls: Option<Sender<Notification>>,
 }
 

@@ -4,9 +4,11 @@
 //! | --- | --- |
 //! | [`setup`] | a container's root, mounts and restrictions |
 //! | [`supervise`] | the main thread starts, stops and restarts containers, as [`lifecycle::containers`] decides |
+//! | [`file_record`] | which of the node's files the job has used |
 //! | [`linger`] | delivers the job's last data after its exit |
 //! | `notify` | sd_notify(3) messages and the descriptor store |
 
+pub(crate) mod file_record;
 pub(crate) mod linger;
 pub(crate) mod notify;
 pub(crate) mod setup;
@@ -35,6 +37,7 @@ use super::containers::table::{ContainersOffer, exit_of};
 use super::stdio::{ProgramEnds, Stdio};
 use super::{Shared, daemon, mounts};
 use crate::commands::Commands;
+use crate::job::file_record::FileRecord;
 use crate::job::notify::Notifications;
 
 /// Delays after the first address announcement at which it is repeated, in case a neighbour missed one.
@@ -133,7 +136,9 @@ impl JobEnvironment {
         let requested =
             definition.as_ref().and_then(|it| it.possible_cpus).map(|count| (0..count.get().into()).collect());
         let cpus = cpus.or(requested);
-        let trapped = TrappedCalls::new(code, cpus.as_ref());
+        let storage = mounts::read(shared)?;
+        let is_recorded = FileRecord::is_wanted(&storage, offer.is_none());
+        let trapped = TrappedCalls::new(code, cpus.as_ref(), is_recorded);
         let spec = |filter| SandboxSpec {
             hostname: definition.as_ref().and_then(JobDefinition::hostname).unwrap_or(&file.spec.name).to_owned(),
             addresses: file.addresses(),
@@ -142,7 +147,6 @@ impl JobEnvironment {
             cpus: cpus.clone(),
             filter: Some(trapped.add_to(&filter)),
         };
-        let storage = mounts::read(shared)?;
         let mounts = mounts::list(&storage, None)?;
         let layers = setup::layers(shared, &storage, None)?;
         let sandbox = Engine::create_sandbox(engine, |filter| match layers {
@@ -184,6 +188,10 @@ impl JobEnvironment {
                 .set_sysctl(&sysctl.name, &sysctl.value)
                 .with_context(|| format!("can't set --sysctl {sysctl} for job {job} on node {node}"))?;
         }
+        if is_recorded {
+            let started = shared.files.start(shared, sandbox.init_pid(), &storage, offer.is_none());
+            started.context("can't record the job's file operations")?;
+        }
         Ok(JobEnvironment { sandbox, links, tun, listener, eth0, engine, trapped })
     }
 
@@ -203,13 +211,17 @@ impl JobEnvironment {
 
     /// The configuration of the job's net plane.
     pub fn net_config(&self, shared: &Shared) -> anyhow::Result<NetConfig> {
+        let files = shared.files.clone();
+        let on_truncate = move |thread, path| {
+            files.get().into_iter().for_each(|it| it.note_truncation(thread, PathBuf::clone(&path)))
+        };
         Ok(NetConfig {
             addresses: shared.file.addresses(),
             mtu: usize::try_from(self.links.mtu())?,
             namespace: Some(self.sandbox.net_namespace().try_clone_to_owned()?),
             init_pid: Some(self.sandbox.init_pid().as_raw()),
             eth0: Some(self.eth0.try_clone()?),
-            added_calls: self.trapped.serve(&self.sandbox, self.listener.as_fd())?,
+            added_calls: self.trapped.serve(&self.sandbox, self.listener.as_fd(), on_truncate)?,
             multicast: if shared.file.spec.isolation.multicast { self.links.multicast()? } else { Vec::new() },
             udp_sessions: shared.udp_sessions.clone(),
             owner: shared.file.spec.user.as_ref().map_or((0, 0), |user| (user.uid, user.gid)),
@@ -339,6 +351,8 @@ impl Job {
         let out_of_memory = self.shared.group.get().is_some_and(JobCgroup::ran_out_of_memory);
         let has_hub = self.sandbox.has_hub();
         self.sandbox.destroy();
+        self.shared.files.get().iter().for_each(|recorder| recorder.save());
+        self.shared.files.stop();
         self.shared.upgrades.abandon(&self.shared.file.spec.name);
         // Close the stored connections.
         self.notifications = None;

@@ -15,6 +15,7 @@ use api::{
     ApiError, Checker, ErrorKind, FilePlan, HeldFile, JobFile, JobId, Obstacle, Request, Survey, Usage, request,
 };
 use checkpoint::{Source, TreeImage};
+use file_record::{Cursor, Recorder};
 use handoff::message::{Message, SectionKind};
 
 use super::connection::Peer;
@@ -98,7 +99,7 @@ impl Files {
     /// Applies the plan to `tree`. Call this before any other use of the tree.
     pub fn new(plan: FilePlan, file: &JobFile, tree: &mut Source) -> Files {
         tree.close_connections_to(&close_sockets(&plan));
-        tree.mark_copied(plan.copied.iter().map(|path| path.to_path_buf()));
+        tree.mark_copied(plan.copied.iter().chain(&plan.changing).map(|path| path.to_path_buf()));
         tree.send_paths(plan.differing.iter().map(|path| path.to_path_buf()));
         if plan.checker == Checker::Daemons {
             settle_all_but_libraries(tree, &plan.settled);
@@ -160,7 +161,10 @@ impl Files {
     }
 
     /// Begins the last round. The job is paused.
-    pub fn begin_last_round(&mut self) {
+    pub fn begin_last_round(&mut self, recorder: Option<&Recorder>) {
+        let has_news =
+            || recorder.zip(self.plan.record_cursor).is_some_and(|(it, cursor)| it.is_ahead_of(Cursor(cursor)));
+        self.plan.has_last_round = self.plan.has_last_round || has_news();
         if self.plan.has_last_round {
             self.last_round = Some(in_background(self.round(request::LastFiles::new(self.job))));
         }
@@ -180,7 +184,10 @@ impl Files {
         let is_checked =
             |usage| usage == Usage::HalfReadDirectory || usage == Usage::Write && self.plan.checks_identity;
         let is_covered = |file: &HeldFile| !is_checked(file.usage) && self.plan.covers(&file.path);
-        files.retain(|file| file.usage != Usage::Library && !settled.contains(file) && !is_covered(file));
+        let is_compared = |file: &HeldFile| {
+            file.usage == Usage::Library && !self.plan.changing.iter().any(|it| file.path.starts_with(&**it))
+        };
+        files.retain(|file| !is_compared(file) && !settled.contains(file) && !is_covered(file));
         Ok((self.plan.checker == Checker::Restore || !files.is_empty()).then_some(files))
     }
 

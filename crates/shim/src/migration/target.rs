@@ -469,6 +469,7 @@ impl Running {
         }
         shared.stdio.send_replace(Some(Arc::clone(&stdio)));
         shared.set_home(home.clone());
+        shared.files.get().iter().for_each(|recorder| recorder.adopt_saved(true));
         shared.publish_running(epoch, sandbox.root_pid());
         let home = home.map(|(node, _)| node);
         let notifications = crate::job::notify::Notifications::open(&shared, sandbox.net_namespace());

@@ -34,6 +34,11 @@ impl StatePaths {
         self.root.join("control.sock")
     }
 
+    /// The socket of the process that passes file operations to the shims.
+    pub fn watcher(&self) -> PathBuf {
+        self.root.join("watcher.sock")
+    }
+
     /// The file that the running daemon keeps locked.
     pub fn lock(&self) -> PathBuf {
         self.root.join("daemon.lock")

@@ -1,8 +1,9 @@
-//! Commands that examine jobs: `ps`, `inspect`, `logs`, `exec`, `cp`, `attach`, `port-forward` and `pcap`.
+//! Commands that examine jobs: `ps`, `inspect`, `logs`, `exec`, `cp`, `fetch`, `attach`, `port-forward` and `pcap`.
 
 pub mod attach;
 pub mod cp;
 pub mod exec;
+pub mod fetch;
 mod filter;
 pub mod inspect;
 pub mod listing;

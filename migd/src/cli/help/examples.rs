@@ -155,6 +155,7 @@ const EXAMPLES: &[(&str, &str)] = &[
         "migd volume import copy data.tar
          migd volume import wal both.tar.gz --replace",
     ),
+    ("migd fetch", "migd fetch web"),
     (
         "migd cp",
         "migd cp web:/etc/hosts hosts

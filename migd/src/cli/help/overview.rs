@@ -7,7 +7,7 @@ use clap::Command;
 /// The headings and their commands. Every command that is not hidden is in one group.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Run jobs", &["run", "start", "stop", "restart", "refresh", "upgrade", "update", "wait", "kill", "rm"]),
-    ("Examine jobs", &["ps", "inspect", "logs", "exec", "cp", "attach", "port-forward", "pcap"]),
+    ("Examine jobs", &["ps", "inspect", "logs", "exec", "cp", "fetch", "attach", "port-forward", "pcap"]),
     ("Migrate jobs", &["move", "drain", "undrain", "balance", "checkpoint", "restore"]),
     ("Monitor", &["top", "stats", "history", "events"]),
     ("Manage the cluster", &["status", "nodes", "node", "image", "volume", "addr", "cluster", "doctor", "daemon"]),

@@ -16,6 +16,7 @@ use super::printer::Printer;
 use crate::cli::Target;
 use crate::cli::arguments::RunArgs;
 use crate::cli::examine::attach::{self, AttachArgs};
+use crate::cli::examine::fetch;
 use crate::cli::shared::output::{inform, warning};
 use crate::cli::shared::streams::{forwarded_signals, open_with_retry, random_id, read_stdin};
 use api::exec::ExecReply;
@@ -101,6 +102,9 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
         true => session.interact(&console, args.terminal.interactive).await?,
         false => ExitCode::from(session.run(read_stdin()).await?.shell_status()),
     };
+    if session.node != console.node {
+        fetch::after_exit(&client, (&console.id, &console.name), &console.node).await?;
+    }
     args.lifecycle.clean_up(&client, &console.id).await;
     Ok(code)
 }
@@ -161,7 +165,7 @@ impl Session {
         Self { client, job: job.clone(), node, reader, sends_receipts: false, input, printer, broken_pipes: 0 }
     }
 
-    async fn interact(mut self, job: &ExecReply, has_input: bool) -> anyhow::Result<ExitCode> {
+    async fn interact(&mut self, job: &ExecReply, has_input: bool) -> anyhow::Result<ExitCode> {
         attach::interact(&self.client.clone(), job, has_input, async |stdin| self.run(stdin).await).await
     }
 

@@ -67,8 +67,8 @@ pub struct StaleArgs {
 /// Options for the files of a job that migrates.
 #[derive(Debug, clap::Args)]
 pub struct MigrationArgs {
-    /// Copy the job's open files to the target node in a migration. Unrelated files at the same paths are never
-    /// overwritten
+    /// Migrate although the target has other versions of the job's closed files, or another program writes to its files.
+    /// The target's own files are never overwritten
     #[arg(long, help_heading = HEADING)]
     ship: bool,
     /// Allow migrations to close the job's connections to this Unix socket on the node, as if its server had restarted:

@@ -4,12 +4,15 @@
 //! | --- | --- | --- |
 //! | [`usage`] | clock_gettime(2), getrusage(2), times(2) | after a restore |
 //! | [`affinity`] | sched_setaffinity(2) | on a node with CPUs that the job doesn't know |
+//! | [`truncation`] | truncate(2) | if the job's files are recorded |
 
 mod affinity;
+mod truncation;
 mod usage;
 
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
 
@@ -28,12 +31,13 @@ use crate::process::accounting::OfferedCode;
 pub struct TrappedCalls {
     code: Option<OfferedCode>,
     is_confined: bool,
+    is_recorded: bool,
 }
 
 impl TrappedCalls {
     /// `code` is that of the job's offer, and `cpus` are its possible CPUs unless they are the node's.
-    pub fn new(code: Option<OfferedCode>, cpus: Option<&CpuSet>) -> TrappedCalls {
-        TrappedCalls { code, is_confined: cpus.and_then(CpuSet::part_of_node).is_some() }
+    pub fn new(code: Option<OfferedCode>, cpus: Option<&CpuSet>, is_recorded: bool) -> TrappedCalls {
+        TrappedCalls { code, is_confined: cpus.and_then(CpuSet::part_of_node).is_some(), is_recorded }
     }
 
     /// Adds them to the filter for the sandbox.
@@ -44,21 +48,36 @@ impl TrappedCalls {
             if self.is_confined {
                 program.if_number(&[libc::SYS_sched_setaffinity], |program| program.finish(Action::Notify));
             }
+            if self.is_recorded {
+                program.if_number(&[libc::SYS_truncate], |program| program.finish(Action::Notify));
+            }
         });
         program.before(filter)
     }
 
     /// Starts a thread that responds to them until the returned sender is dropped; `None` if there are none.
+    /// `on_truncate` gets a thread and the file that it is about to truncate.
     ///
     /// # Errors
     /// If the thread can't be created.
-    pub fn serve(&self, sandbox: &Sandbox, listener: BorrowedFd<'_>) -> io::Result<Option<Sender<Notification>>> {
-        if self.code.is_none() && !self.is_confined {
+    pub fn serve(
+        &self,
+        sandbox: &Sandbox,
+        listener: BorrowedFd<'_>,
+        on_truncate: impl Fn(Pid, PathBuf) + Send + 'static,
+    ) -> io::Result<Option<Sender<Notification>>> {
+        if self.code.is_none() && !self.is_confined && !self.is_recorded {
             return Ok(None);
         }
         let (inside, listener) = (sandbox.inside(), Listener::from(listener.try_clone_to_owned()?));
         let (proc, pids) = (Arc::clone(&inside.proc), Arc::clone(&inside.pids));
-        let job = Job { proc, pids, ledger: inside.ledger.clone(), cpus: inside.cpus.clone() };
+        let job = Job {
+            proc,
+            pids,
+            ledger: inside.ledger.clone(),
+            cpus: inside.cpus.clone(),
+            on_truncate: Box::new(on_truncate),
+        };
         let (sender, calls) = mpsc::channel();
         // A response fails if a signal has cancelled its call.
         let serve = move || calls.into_iter().for_each(|call| drop(job.respond(&listener, &call)));
@@ -72,12 +91,16 @@ struct Job {
     pids: Arc<PidNamespace>,
     ledger: Ledger,
     cpus: CpuSet,
+    on_truncate: Box<dyn Fn(Pid, PathBuf) + Send>,
 }
 
 impl Job {
     fn respond(&self, listener: &Listener, call: &Notification) -> io::Result<()> {
         let result = if call.number == libc::SYS_sched_setaffinity {
             self.set_affinity(call)
+        } else if call.number == libc::SYS_truncate {
+            truncation::file_of(call).into_iter().for_each(|path| (self.on_truncate)(Pid::from_raw(call.thread), path));
+            None
         } else {
             self.read_usage(call).map(|usage::Response { value, address, words }| {
                 let bytes = Vec::from_iter(words.into_iter().flat_map(u64::to_ne_bytes));

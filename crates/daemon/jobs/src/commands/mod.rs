@@ -463,11 +463,11 @@ async fn start_on(
     if failed_disks::of_state(&node.storage).await {
         return Ok(LifecycleReport::new(Box::pin(handover::start(node, job.id(), target, recovery)).await?));
     }
-    relocate::between(node, job.id(), &node.name, target).await?;
+    relocate::between(&node.storage, job.id(), &node.name, target).await?;
     let moved = Located { node: target.to_owned(), ..Located::of_local(job) };
     let started = forward(node, moved, LifecycleRequest::Recover { node: None, recovery }).await;
     if started.is_err()
-        && let Err(error) = relocate::between(node, job.id(), target, &node.name).await
+        && let Err(error) = relocate::between(&node.storage, job.id(), target, &node.name).await
     {
         tracing::warn!(job = job.label(), node = target, %error, "the job stays on the node where it did not start");
     }

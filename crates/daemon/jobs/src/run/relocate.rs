@@ -1,4 +1,4 @@
-//! Hands a job that doesn't run to another node, with its ID, definition, image and log. Its volumes move separately.
+//! Hands a job that doesn't run to another node, with its ID, definition, image, log and files. Its volumes move separately.
 //!
 //! Both nodes save a [`Transit`] mark, and the first of their drivers to raise the job's epoch holds the job.
 
@@ -17,6 +17,8 @@ use daemon_node::peer::request;
 use daemon_node::task::boxed;
 use daemon_storage::binds;
 use daemon_storage::containers::distribution;
+use daemon_storage::context::StorageContext;
+use daemon_storage::transfer::idle_files;
 use host::durable;
 use lifecycle::{Event, Operation, Request, Transit};
 use serde_bytes::ByteBuf;
@@ -33,7 +35,7 @@ const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// If the job runs, `to` refuses it, or a node or the store doesn't respond. One of the two holds the job then.
 #[boxed]
-pub async fn between(node: &Node, id: JobId, from: &str, to: &str) -> Result<(), ApiError> {
+pub async fn between(node: &Arc<StorageContext>, id: JobId, from: &str, to: &str) -> Result<(), ApiError> {
     if from != node.name {
         return ask(node, from, request::Relocate { id, to: to.to_owned() }).await;
     }
@@ -49,9 +51,16 @@ pub async fn between(node: &Node, id: JobId, from: &str, to: &str) -> Result<(),
         exit: job.ended().ok_or_else(|| locate::not_found(id.as_str()))?,
         last_exit: description.last_exit,
     };
+    let files = idle_files::send_with_job(node, &job, to).await?;
     let received = ask(node, to, request::Receive(Box::new(offer))).await;
     drop(reservation);
     handle.wait(DECISION_TIMEOUT, |status| status.state.transit.is_none()).await;
+    match (files, &received) {
+        (Some(files), Ok(())) => files.commit().await,
+        // After any other error the target may have the job, so it keeps the copies.
+        (Some(files), Err(error)) if error.kind != ErrorKind::Unavailable => files.abort().await,
+        _ => {}
+    }
     received
 }
 

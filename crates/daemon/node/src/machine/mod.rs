@@ -35,6 +35,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use api::{ApiError, EnvironmentFile, Finding, JobId, Limits, NodeAddress};
+use file_record::watcher::Watcher;
 use host::cgroups::{self, ServiceCgroup};
 use host::paths::JobPaths;
 use ipnet::IpNet;
@@ -199,11 +200,18 @@ pub struct Linux {
     net_threads: api::NetThreads,
     /// Whether the kernel TCP engine has passed its self-test. A failure isn't kept, because it may be transient.
     has_kernel_tcp: AtomicBool,
+    watcher: Watcher,
 }
 
 impl Linux {
     pub fn new(network: NodeNetwork, net_threads: api::NetThreads) -> Linux {
-        Linux { network, tunnel: TunnelCheck::default(), net_threads, has_kernel_tcp: AtomicBool::new(false) }
+        Linux {
+            network,
+            tunnel: TunnelCheck::default(),
+            net_threads,
+            has_kernel_tcp: AtomicBool::new(false),
+            watcher: Watcher::default(),
+        }
     }
 }
 
@@ -211,6 +219,13 @@ impl Machine for Linux {
     /// The shim gets its listening socket as standard input, creates its own session, and outlives the daemon.
     fn start_shim(&self, job: &JobPaths, listener: UnixListener, environment: EnvironmentFile) -> io::Result<ShimExit> {
         let log = std::fs::OpenOptions::new().create(true).append(true).open(job.shim_log())?;
+        if !api::StorageFile::read(job)?.storage.has_images() {
+            let state = job.root().ancestors().nth(2).map(host::paths::StatePaths::new);
+            // Without it, the shim reads the job's file operations itself.
+            if let Some(Err(error)) = state.map(|state| self.watcher.ensure(&state.watcher())) {
+                tracing::warn!(%error, "can't start the watcher of file operations");
+            }
+        }
         // Execute the running binary even if its file was replaced: daemon and shim must speak the same protocol.
         let mut shim = Command::new("/proc/self/exe")
             .arg0("migd")

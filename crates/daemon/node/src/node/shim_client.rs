@@ -121,6 +121,16 @@ impl ShimClient<'_> {
     }
 
     #[boxed]
+    pub async fn file_record(&self, after: u64, is_new_pass: bool) -> Response<api::FileRecordPage> {
+        self.request_within(WORK_TIMEOUT, &ShimRequest::FileRecord { after, is_new_pass }).await
+    }
+
+    #[boxed]
+    pub async fn note_files(&self, paths: Vec<api::FilePath>) -> Response<()> {
+        self.request(&ShimRequest::NoteFiles(paths)).await
+    }
+
+    #[boxed]
     pub async fn socket_memory(&self) -> Response<u64> {
         self.request(&api::ShimRequest::SocketMemory).await
     }

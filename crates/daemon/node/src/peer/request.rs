@@ -152,6 +152,10 @@ requests!(enum PeerRequest in std::convert::identity {
     SendImage { image: ImageRef, to: NodeAddress } -> u64,
     /// Sends the current copy of the volume with this ID to the requesting node. No obstacle means success.
     SendVolume { id: String, to: NodeAddress } -> Vec<Obstacle>,
+    /// Sends the files in the record of a checkpointed job to the requesting node. Release 0.5 lacks this and the next.
+    SendRecorded { id: JobId, storage: JobStorage, record: api::FileRecordPage, to: NodeAddress } -> (),
+    /// Copies the files that a job has written to the requesting node, and returns how many have changed there.
+    SendResults { id: JobId, to: NodeAddress } -> u64,
     /// That node's copy of each volume.
     Copies { volumes: Vec<VolumeRecord> } -> Vec<Reply<Option<CopyView>>>,
 

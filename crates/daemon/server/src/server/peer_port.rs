@@ -35,6 +35,7 @@ use daemon_node::store::handle::Store;
 use daemon_node::task::{self, boxed};
 use daemon_storage::attach::{fetch, for_restore};
 use daemon_storage::containers::distribution;
+use daemon_storage::transfer::idle_files;
 use daemon_storage::transfer::receive;
 use daemon_storage::upkeep::survey;
 use tokio::net::{TcpListener, TcpStream};
@@ -295,6 +296,8 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         PeerRequest::Offer(offer) => &offer.source.name,
         PeerRequest::Relay { from, .. }
         | PeerRequest::SendVolume { to: from, .. }
+        | PeerRequest::SendRecorded { to: from, .. }
+        | PeerRequest::SendResults { to: from, .. }
         | PeerRequest::Bind(BindRequest::SendBind { to: from, .. })
         | PeerRequest::SendImage { to: from, .. }
         | PeerRequest::Compare { from, .. }
@@ -408,7 +411,7 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
             stream.reply::<request::RenewAll>(Ok(grants.collect())).await
         }
         PeerRequest::Job(JobRequest::Relocate { id, to }) => {
-            stream.reply::<request::Relocate>(relocate::between(node, id, &node.name, &to).await).await
+            stream.reply::<request::Relocate>(relocate::between(&node.storage, id, &node.name, &to).await).await
         }
         PeerRequest::Job(JobRequest::Receive(offer)) => {
             stream.reply::<request::Receive>(relocate::receive(&node.lifecycle, *offer).await).await
@@ -472,6 +475,13 @@ async fn handle(node: &Arc<Daemon>, stream: &mut PeerStream, request: PeerReques
         }
         PeerRequest::SendVolume { id, to } => {
             stream.reply::<request::SendVolume>(fetch::send(&node.storage, &id, &to).await).await
+        }
+        PeerRequest::SendRecorded { id, storage, record, to } => {
+            let request = request::SendRecorded { id, storage, record, to };
+            stream.reply::<request::SendRecorded>(idle_files::send_recorded(&node.storage, request).await).await
+        }
+        PeerRequest::SendResults { id, to } => {
+            stream.reply::<request::SendResults>(idle_files::send_results(&node.storage, id, &to).await).await
         }
         PeerRequest::SendImage { image, to } => {
             stream.reply::<request::SendImage>(distribution::send(&node.storage, &image, &to, |_| Ok(())).await).await

@@ -214,6 +214,7 @@ impl Shim {
                 let is_receiving =
                     *self.event.borrow() == ShimEvent::Receiving && self.file.spec.argv[0] != "reports late";
                 let status = api::ShimStatus {
+                    has_file_record: false,
                     pages_at: None,
                     health: None,
                     has_notified: None,

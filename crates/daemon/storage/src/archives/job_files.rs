@@ -29,6 +29,8 @@ use crate::upkeep::leaving;
 use crate::upkeep::own_copy::{self, Scan};
 
 const REPEAT: &str = "repeat the command";
+/// Paths in one request to the shim.
+const NOTED_PATHS: usize = 1000;
 
 /// Finds a job that is on a node.
 pub async fn find(node: &Arc<Node>, selector: &str) -> Result<Located, ApiError> {
@@ -73,8 +75,9 @@ pub fn receive(
         }
     };
     let unpack = if extracts { Destination::extract_whole } else { Destination::receive_whole };
-    let Err(error) = unpack(destination, &mut session.input_of(&writer)?, preserves, &confirm) else {
-        return Ok(session.outcome(Vec::new()));
+    let error = match unpack(destination, &mut session.input_of(&writer)?, preserves, &confirm) {
+        Ok(placed) => return files.record(session, &placed).map(|()| session.outcome(Vec::new())),
+        Err(error) => error,
     };
     let state = if has_placed_files.get() { "the files that were complete stay" } else { "nothing was changed" };
     let interruption = writer.is_interrupted().then(|| {
@@ -151,6 +154,17 @@ impl JobFiles {
             }
         }
         Ok((writer, Copying::note(&node.volumes, &volumes)))
+    }
+
+    /// Makes the copied files follow the job as its own do.
+    fn record(&self, session: &Session, paths: &[PathBuf]) -> Result<(), ApiError> {
+        if !matches!(self.root, Root::Running(..)) || !session.wait(self.job.shim().status())?.has_file_record {
+            return Ok(());
+        }
+        let note = |paths: &[PathBuf]| {
+            session.wait(self.job.shim().note_files(paths.iter().cloned().map(Into::into).collect()))
+        };
+        paths.chunks(NOTED_PATHS).try_for_each(note)
     }
 
     /// Fails unless the files are still the job's.

@@ -8,6 +8,7 @@ use api::added_containers::split_path;
 use api::{ApiError, ErrorKind, JobStorage, Mount, RequestedSource, Source, VolumeConversion};
 use cluster_addr::{JobId, VolumeRecord};
 use daemon_node::task::boxed;
+use file_record::places;
 use host::text::ShellWord;
 use volumes::{Location, Selection, Side, StorageError};
 
@@ -16,7 +17,6 @@ use crate::containers::distribution;
 use crate::containers::image_files::ImageFiles;
 use crate::context::StorageContext;
 use crate::copies::{self, records};
-use crate::files::paths;
 use crate::upkeep::registration;
 use crate::{blocking, deletion};
 
@@ -79,7 +79,7 @@ impl Conversion {
                 return Err(invalid(format!("{target} is in a second mount of the volume at {}", alias.of)));
             }
             Some(_) => return Err(invalid(format!("{target} is a private directory, whose files end with the job"))),
-            None if paths::is_system(Path::new(&target)) => {
+            None if places::is_common_directory(Path::new(&target)) => {
                 return Err(invalid(format!("{target} is a directory of the system")));
             }
             None => {

@@ -143,6 +143,11 @@ pub(crate) async fn fetch(
 #[boxed]
 pub async fn take_over(node: &Arc<StorageContext>, id: &str) -> Result<(), ApiError> {
     node.members.refuse_if_drained().await?;
+    bring(node, id).await
+}
+
+/// Makes this node's copy of the volume with this ID the current one.
+pub(crate) async fn bring(node: &Arc<StorageContext>, id: &str) -> Result<(), ApiError> {
     let Some(stored) = records::find(&node.store, id).await? else { return Ok(()) };
     match fetch(node, stored, FetchScope::AnyNode).await?.current {
         Ok(volume) => adopt(node, &volume).await,

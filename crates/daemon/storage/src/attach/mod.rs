@@ -49,6 +49,7 @@ use crate::context::StorageContext;
 use crate::copies::records::{self, put, refuse_if_used};
 use crate::copies::{self, inventory};
 use crate::snapshot;
+use crate::transfer::idle_files;
 use crate::upkeep::own_copy;
 
 /// The storage of a running job with these directories as further volumes. Nothing is changed: see [`record`].
@@ -139,6 +140,7 @@ pub async fn for_restore(
         && snapshot.identities.iter().any(|file| file.device.is_some() && is_in_root(file));
     let needed = |file: &api::FileIdentity| Some((storage.mounts.get(file.mount?)?.target.clone(), file.device?));
     storage.needed_devices = snapshot.identities.iter().filter(|file| !is_in_root(file)).filter_map(needed).collect();
+    storage.has_file_record = snapshot.recorded.is_some();
     let mut provided = JobStorage::default();
     let prepared = async {
         for (mount, saved) in storage.mounts.iter_mut().zip(&mut snapshot.storage.mounts) {
@@ -148,6 +150,9 @@ pub async fn for_restore(
                 Box::pin(provide::for_restore(node, Need { job: job.as_str(), spare, allow_stale_ms }, bind)).await?;
             saved.clone_from(mount);
             provided.mounts.push(mount.clone());
+        }
+        if let Some(files) = snapshot.recorded.take() {
+            idle_files::fetch_for_restore(node, *job, &storage, files).await?;
         }
         blocking(node, move |node| Ok(snapshot::check(&node.volumes, &node.name, &snapshot))).await??;
         for (volume, stored) in storage.volumes().zip(&before) {

@@ -9,6 +9,7 @@ use api::ApiError;
 use api::added_containers::ROOTS;
 use daemon_node::node::registry::LocalJob;
 use daemon_node::task::boxed;
+use file_record::places;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use volumes::{Account, Status};
 
@@ -18,6 +19,8 @@ pub struct JobRoot {
     path: PathBuf,
     /// The PID of init.
     pub(crate) init: sys::Pid,
+    /// That of its parent.
+    pub(crate) shim: sys::Pid,
 }
 
 /// A file that is held by its path, without having been opened.
@@ -42,17 +45,15 @@ impl JobRoot {
         let threads = fs::read_dir(format!("/proc/{shim}/task")).into_iter().flatten().flatten();
         let children: String = threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok()).collect();
         let inits = children.split_whitespace().filter(|child| namespace(child) != namespace(shim));
-        let root = |init| JobRoot { path: format!("/proc/{init}/root").into(), init: sys::Pid::from_raw(init) };
+        let shim = sys::Pid::from_raw(shim.parse().ok()?);
+        let root = |init| JobRoot { path: format!("/proc/{init}/root").into(), init: sys::Pid::from_raw(init), shim };
         inits.filter_map(|init| init.parse().ok()).map(root).find(|root| root.path.exists())
     }
 
     /// The users and groups of the job's processes. It blocks.
     pub(crate) fn accounts(&self) -> BTreeSet<Account> {
-        let processes = fs::read_dir(self.path.join("proc")).into_iter().flatten().flatten();
-        let processes =
-            processes.filter(|entry| entry.file_name().to_str().is_some_and(|it| it.parse::<u32>().is_ok()));
         let mut accounts = BTreeSet::new();
-        for status in processes.filter_map(|process| fs::read(process.path().join("status")).ok()) {
+        for status in self.processes().filter_map(|process| fs::read(process.join("status")).ok()) {
             for (key, ids) in String::from_utf8_lossy(&status).lines().filter_map(|line| line.split_once(':')) {
                 let kind = match key {
                     "Uid" => Account::User,
@@ -63,6 +64,25 @@ impl JobRoot {
             }
         }
         accounts
+    }
+
+    /// The files that the command lines of the job's processes name. It blocks.
+    pub(crate) fn named_paths(&self) -> BTreeSet<PathBuf> {
+        let command = |process: PathBuf| {
+            Some((fs::read(process.join("cmdline")).ok()?, fs::read_link(process.join("cwd")).ok()?))
+        };
+        let commands = BTreeSet::from_iter(self.processes().filter(|it| !it.ends_with("1")).filter_map(command));
+        let named = |(line, directory): (Vec<u8>, PathBuf)| {
+            places::named_by(&Vec::from_iter(String::from_utf8_lossy(&line).split('\0')), &directory)
+        };
+        commands.into_iter().flat_map(named).collect()
+    }
+
+    fn processes(&self) -> impl Iterator<Item = PathBuf> {
+        let entries = fs::read_dir(self.path.join("proc")).into_iter().flatten().flatten();
+        entries
+            .filter(|entry| entry.file_name().to_str().is_some_and(|it| it.parse::<u32>().is_ok()))
+            .map(|it| it.path())
     }
 
     /// Looks up a path; `None` if the job has removed it. It blocks.

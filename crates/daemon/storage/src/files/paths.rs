@@ -6,40 +6,11 @@ use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use api::{ApiError, ErrorKind};
+use file_record::places::is_common_directory;
 use host::paths::StatePaths;
 
 /// Directories for files that don't outlive their programs.
 const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", "/run"];
-/// Directories in which unrelated programs keep files. A trailing `*` stands for the rest of one component.
-const SYSTEM: [&str; 27] = [
-    "/",
-    "/etc",
-    "/home",
-    "/home/*",
-    "/media",
-    "/mnt",
-    "/opt",
-    "/root",
-    "/run",
-    "/run/lock",
-    "/run/user",
-    "/run/user/*",
-    "/srv",
-    "/tmp",
-    "/tmp/hsperfdata_*",
-    "/usr",
-    "/usr/*",
-    "/usr/local/*",
-    "/var",
-    "/var/cache",
-    "/var/lib",
-    "/var/local",
-    "/var/log",
-    "/var/mail",
-    "/var/opt",
-    "/var/spool",
-    "/var/tmp",
-];
 /// The node's directory of logs.
 const LOGS: &str = "/var/log";
 /// Bytes at each end of a file that show whether it is text.
@@ -50,13 +21,9 @@ pub(crate) fn is_temporary(path: &Path) -> bool {
     TEMPORARY.iter().any(|directory| path.starts_with(directory))
 }
 
-/// Whether a directory belongs to the node rather than to one program, so that its content differs from node to node.
-pub(crate) fn is_system(directory: &Path) -> bool {
-    let Some(directory) = directory.to_str() else { return false };
-    SYSTEM.iter().any(|pattern| match pattern.strip_suffix('*') {
-        Some(start) => directory.strip_prefix(start).is_some_and(|rest| !rest.contains('/')),
-        None => directory == *pattern,
-    })
+/// Whether a path is among the node's logs, of which each node has its own.
+pub(crate) fn is_in_logs(path: &Path) -> bool {
+    path.starts_with(LOGS)
 }
 
 /// Whether this directory can be replaced with a private one without hiding the node's services from the job.
@@ -66,7 +33,7 @@ pub(crate) fn can_be_private(directory: &Path) -> bool {
 
 /// The outermost directory above a file that belongs to one program.
 pub(crate) fn program_directory(path: &Path) -> Option<&Path> {
-    path.ancestors().skip(1).take_while(|directory| !is_system(directory)).last()
+    path.ancestors().skip(1).take_while(|directory| !is_common_directory(directory)).last()
 }
 
 /// Whether a file is named like a log, or lies in a directory of logs.

@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 
 use api::{HeldFile, Usage};
 use daemon_node::obstacles::Reason;
+use file_record::places;
 use host::text::ShellWord;
-use volumes::transfer::Conflict;
+use volumes::transfer::{Claim, Conflict};
 use volumes::{FileKind, Item, Location, Selection, Status};
 
 use super::files::UnsharedPath;
@@ -30,14 +31,19 @@ impl Planner {
             (_, None) => self.ensure(path, theirs)?,
         }
         let is_there = theirs.status.is_some_and(|status| status.kind == FileKind::Directory);
-        let is_nodes = paths::is_system(path) || is_there && path.starts_with("/run");
+        let is_nodes = places::is_common_directory(path) || is_there && path.starts_with("/run");
         let is_followed = self.followed.iter().any(|directory| path.starts_with(directory));
         if is_nodes || is_followed || matches!(usage, Usage::Parent | Usage::HardLink) {
             return Ok(());
         }
+        if *usage == Usage::WorkingDirectory && self.transfer.claim_of(path).contains(Claim::CONTENTS) {
+            return Ok(());
+        }
         let ours = self.unplanned(path, self.node.children(path)?);
         if *usage == Usage::WorkingDirectory && is_there {
-            if let Some((file, _)) = ours.iter().find(|(file, status)| self.is_jobs_data(file, status, 0)) {
+            if let Some((file, _)) =
+                ours.iter().find(|(file, status)| self.list.is_none() && self.is_jobs_data(file, status, 0))
+            {
                 let (file, participants) = (file.display(), &self.job.participants);
                 self.notes.push(format!(
                     "{file} in the job's working directory has changed since the job started, and stays on node {}; --volume {} copies it",
@@ -143,6 +149,7 @@ impl Planner {
         let is_planned = |path: &PathBuf| {
             let leads_to = |held: &PathBuf| held.starts_with(path);
             self.held.range::<PathBuf, _>(path..).next().is_some_and(|(held, _)| leads_to(held))
+                || self.transfer.is_listed(path)
                 || self.keeps_offsets.keys().any(leads_to)
         };
         let entries = items.into_iter().map(|item| (directory.join(OsStr::from_bytes(&item.path)), item.status));

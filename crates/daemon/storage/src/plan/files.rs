@@ -1,15 +1,17 @@
 //! Files, FIFOs and sockets that a job holds outside its volumes.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use api::{HeldFile, Mount, Source, Usage};
 use daemon_node::obstacles::Reason;
+use file_record::places;
 use volumes::transfer::Conflict;
 use volumes::{CopyState, FileKind, Location, Lookup, Mark, Status, Time};
 
-use super::{Planner, Result, Stage};
+use super::{Planner, Result, Stage, listed};
 use crate::files::paths;
 
 /// A path that the job uses and that isn't on shared storage, with its status on both nodes.
@@ -33,6 +35,7 @@ enum Decision {
 impl Planner {
     /// Plans the files that are new to the plan, or are now used in a more demanding mode.
     pub(super) fn settle_files(&mut self, files: Vec<HeldFile>, stage: Stage) -> Result<()> {
+        self.update_list(&files, stage)?;
         let entries = self.unshared(files)?;
         let (mut copied, mut staying, mut directories) = (Vec::new(), Vec::new(), Vec::new());
         for entry in entries {
@@ -47,7 +50,9 @@ impl Planner {
                 _ => self.settle_special(&entry)?,
             }
         }
-        self.refuse_data_directories(&copied, &staying, stage)?;
+        if self.list.is_none() {
+            self.refuse_data_directories(&copied, &staying, stage)?;
+        }
         let mut by_directory: BTreeMap<PathBuf, Vec<UnsharedPath>> = BTreeMap::new();
         for entry in copied {
             by_directory.entry(entry.path.parent().unwrap_or(&entry.path).to_owned()).or_default().push(entry);
@@ -83,7 +88,14 @@ impl Planner {
         }
         usages.retain(|path, usage| self.held.insert(path.clone(), *usage) != Some(*usage) || half_read.contains(path));
         usages.retain(|path, usage| {
-            let is_copied = self.plan.copied.iter().any(|copied| **copied == **path);
+            let has_own_rule =
+                matches!(usage, Usage::HalfReadDirectory | Usage::HardLink | Usage::Fifo | Usage::Socket);
+            let is_copied = !has_own_rule && self.transfer.is_listed(path)
+                || self.plan.copied.iter().any(|copied| **copied == **path);
+            if *usage == Usage::Library && self.list.is_some() && listed::may_change(path) {
+                *usage = Usage::Mapped;
+                return !is_copied && !self.transfer.is_listed_as_equal(path);
+            }
             !is_copied && (*usage != Usage::Library || paths::is_temporary(path))
         });
         if usages.is_empty() {
@@ -103,7 +115,7 @@ impl Planner {
                 self.settled.retain(|file| *file.path != *path);
                 continue;
             };
-            let is_plain_directory = usage <= Usage::WorkingDirectory && paths::is_system(&path);
+            let is_plain_directory = usage <= Usage::WorkingDirectory && places::is_common_directory(&path);
             if is_plain_directory && theirs.status.is_some_and(|status| status.kind == FileKind::Directory) {
                 continue;
             }
@@ -130,11 +142,14 @@ impl Planner {
 
     fn decide_file(&mut self, entry: &UnsharedPath, stage: Stage) -> Result<Decision> {
         let UnsharedPath { path, usage, theirs, is_temporary, .. } = entry;
-        let may_copy = *is_temporary || self.storage.ship;
+        // The list has left such a file to these rules because of a conflict, which they name.
+        let is_recorded = self.list.is_some() && *usage > Usage::Read;
+        let may_copy = *is_temporary || self.storage.ship || is_recorded;
+        let may_split = !is_recorded || self.storage.ship || paths::is_in_logs(path);
         let is_regular = theirs.status.is_some_and(|status| status.kind == FileKind::Regular);
         self.verified.remove(path);
         Ok(match usage {
-            Usage::Output | Usage::Append if *usage == Usage::Output || paths::is_log(path) => {
+            Usage::Output | Usage::Append if may_split && (*usage == Usage::Output || paths::is_log(path)) => {
                 if may_copy && (theirs.status.is_none() || self.is_own_copy(entry)) {
                     return Ok(Decision::Copied);
                 }
@@ -147,7 +162,7 @@ impl Planner {
                 }
                 Decision::Settled
             }
-            Usage::Append | Usage::Write if may_copy => Decision::Copied,
+            Usage::Output | Usage::Append | Usage::Write if may_copy => Decision::Copied,
             // The job may read this log or write at its offset, so it needs its own content on the target.
             Usage::Write if paths::is_system_log(path) => Decision::Copied,
             Usage::Append | Usage::Write => Decision::Stays,
@@ -211,7 +226,11 @@ impl Planner {
                 .held
                 .keys()
                 .filter(|held| held.starts_with(directory))
-                .all(|held| held == directory || is_copied(held));
+                .all(|held| held == directory || is_copied(held))
+                && self.node.children(directory)?.iter().all(|item| {
+                    let path = directory.join(OsStr::from_bytes(&item.path));
+                    self.held.contains_key(&path) && is_copied(&path) || !self.transfer.is_listed(&path)
+                });
             match directory
                 .to_str()
                 .filter(|_| stage == Stage::Running && has_only_these && paths::can_be_private(directory))

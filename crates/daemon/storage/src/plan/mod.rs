@@ -7,15 +7,17 @@
 //! | --- | --- |
 //! | this one | volumes, rounds, commit and abort |
 //! | [`binds`] | the mounts that stay on their node, and second mounts of volumes |
-//! | [`files`] | files, FIFOs and sockets outside the volumes |
+//! | [`listed`] | the files outside the volumes that the job has written or needs |
+//! | [`files`] | the other files, FIFOs and sockets that it holds |
 //! | [`directories`] | directories outside the volumes, and data directories that aren't volumes |
 //! | [`identity`] | files whose inode number, device number or birth time must not change |
-//! | [`run_directories`] | the directories that the job has made in /run |
+//! | [`run_directories`] | the directories that a job without a record of its files has made in /run |
 
 mod binds;
 mod directories;
 mod files;
 mod identity;
+mod listed;
 mod run_directories;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -32,6 +34,7 @@ use volumes::{Location, Lock, Selection, Status, Storage, StorageError, Time};
 
 use crate::bind_files::copies::Temporary;
 use crate::copies;
+use crate::files::job_files;
 use crate::files::job_root::JobRoot;
 use crate::files::lock_tables::LockTables;
 use crate::link::source_check::MountedVolumes;
@@ -90,6 +93,8 @@ pub struct Planner {
     pub storage: JobStorage,
     /// See [`Planner::file_plan`].
     plan: FilePlan,
+    /// `None` for a container, and for a job that has run under release 0.5 or is going to.
+    list: Option<listed::List>,
     settled: BTreeSet<HeldFile>,
     /// The files whose identity is checked again in the pause.
     rechecked: BTreeSet<HeldFile>,
@@ -100,6 +105,8 @@ pub struct Planner {
     pub notes: Vec<String>,
     /// Bytes sent before the pause, and during it.
     pub sent: [u64; 2],
+    /// How often a regular file was sent.
+    pub sent_files: u64,
     reasons: Vec<Reason>,
     /// The most demanding use of each path that has been settled.
     held: BTreeMap<PathBuf, Usage>,
@@ -128,6 +135,7 @@ impl Planner {
     pub(crate) fn new(transfer: Transfer, node: &Arc<Storage>, job: Subject, mut storage: JobStorage) -> Planner {
         // A migration checks the numbers in its pause.
         storage.needs_root_devices = false;
+        storage.has_file_record = false;
         let plan = FilePlan {
             checker: Checker::Daemons,
             close_sockets: storage.close_sockets.clone(),
@@ -149,6 +157,8 @@ impl Planner {
             followed: Vec::new(),
             notes: Vec::new(),
             sent: [0; 2],
+            sent_files: 0,
+            list: None,
             reasons: Vec::new(),
             held: BTreeMap::new(),
             keeps_offsets: BTreeMap::new(),
@@ -173,6 +183,7 @@ impl Planner {
             self.check_sources()?;
             self.check_identities(&files, Stage::Running)?;
             let of_mounts = self.transfer.planned_count();
+            self.begin_list(&files)?;
             self.plan_run_directories(&files)?;
             self.settle_files(files, Stage::Running)?;
             if self.transfer.planned_count() == of_mounts {
@@ -200,6 +211,8 @@ impl Planner {
     pub fn file_plan(&self) -> FilePlan {
         let mut plan = self.plan.clone();
         plan.settled = self.settled.iter().cloned().collect();
+        plan.changing = self.changing_trees();
+        plan.record_cursor = self.list.as_ref().map(|list| list.files.cursor().0);
         plan.has_last_round =
             self.copies_anything() || !(self.verified.is_empty() && self.shared.is_empty() && self.returned.is_empty());
         plan
@@ -247,7 +260,7 @@ impl Planner {
                 Err(error) => return self.conclude(Err(error)),
             };
             took = begun.elapsed();
-            if !self.copies_anything() {
+            if !self.copies_anything() || !self.reasons.is_empty() {
                 break;
             }
             tracing::info!(job = self.job.id, number, ?round, ?took, "a round of files is at the target");
@@ -305,7 +318,12 @@ impl Planner {
         self.standby.as_ref().map_or(Ok(()), check)
     }
 
+    /// After an obstacle, it sends nothing.
     fn round(&mut self) -> Result<Round> {
+        self.update_list(&[], Stage::Running)?;
+        if !self.check_plan()? {
+            return Ok(Round::default());
+        }
         self.each_transfer(Transfer::round).inspect(|round| self.sent[0] += round.sent_bytes)
     }
 
@@ -317,10 +335,12 @@ impl Planner {
             (sum.scanned, sum.files) = (sum.scanned + scanned, sum.files + files);
             (sum.read_bytes, sum.sent_bytes) = (sum.read_bytes + read_bytes, sum.sent_bytes + sent_bytes);
         }
+        self.sent_files += sum.files;
         Ok(sum)
     }
 
-    fn copies_anything(&self) -> bool {
+    /// Whether any volume or file is copied.
+    pub fn copies_anything(&self) -> bool {
         self.transfer.copies_anything() || self.standby.is_some()
     }
 
@@ -386,6 +406,9 @@ impl Planner {
                 // A leftover socket file is harmless.
                 let _ = std::fs::remove_file(path);
             }
+        }
+        if self.list.is_some_and(|list| list.files.purpose.moves_job()) {
+            job_files::delete(&self.node, &self.job.id);
         }
         self.transfer.commit();
         self.standby.inspect(|standby| standby.commit());
@@ -493,17 +516,21 @@ impl Planner {
         self.reasons.extend(conflict.map(|conflict| Reason::Conflict { volume: volume.to_owned(), conflict }));
     }
 
-    /// The obstacles that a step has found.
-    fn conclude(&mut self, step: Result<()>) -> Vec<Obstacle> {
-        let step = step.and_then(|()| if self.reasons.is_empty() { self.transfer.exposure() } else { Ok(None) });
-        match step {
-            Ok(conflict) => self.note_conflict(Path::new(""), conflict),
-            Err(error) => self.reasons.push(Reason::Storage(error)),
-        }
+    /// Checks the permissions and the space on the target for what was planned. Returns whether there is no obstacle.
+    fn check_plan(&mut self) -> Result<bool> {
         if self.reasons.is_empty() {
-            for conflict in self.transfer.shortages() {
+            let exposure = self.transfer.exposure()?;
+            for conflict in exposure.map_or_else(|| self.transfer.shortages(), |conflict| vec![conflict]) {
                 self.note_conflict(Path::new(""), Some(conflict));
             }
+        }
+        Ok(self.reasons.is_empty())
+    }
+
+    /// The obstacles that a step has found.
+    fn conclude(&mut self, step: Result<()>) -> Vec<Obstacle> {
+        if let Err(error) = step.and_then(|()| self.check_plan()) {
+            self.reasons.push(Reason::Storage(error));
         }
         std::mem::take(&mut self.reasons).into_iter().map(|reason| self.job.participants.obstacle(reason)).collect()
     }

@@ -1,6 +1,6 @@
-//! Lets the directories that a job has made in /run follow it, although it may hold nothing in them.
+//! Lets the directories that a job has made in /run follow it, if it has no record of its files.
 //!
-//! Linux doesn't record which process has made a directory, so this goes by evidence, and may take another program's
+//! Linux doesn't tell which process has made a directory, so this goes by evidence, and may take another program's
 //! for the job's. It therefore never refuses a migration, and never replaces data on the target.
 
 use std::ffi::OsStr;
@@ -9,12 +9,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use api::{HeldFile, Usage};
+use file_record::places;
 use host::text::ShellWord;
 use volumes::{FileKind, Location, Side, Status, StorageError};
 
 use super::files::UnsharedPath;
 use super::{Planner, Result};
-use crate::files::paths;
 
 const PARENTS: [&str; 2] = ["/run", "/run/lock"];
 /// The directories that the system makes on demand.
@@ -29,13 +29,13 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 impl Planner {
     /// Plans everything in those directories except the files that the job holds.
     pub(super) fn plan_run_directories(&mut self, held: &[HeldFile]) -> Result<()> {
-        if self.job.root.is_none() {
+        if self.job.root.is_none() || self.list.is_some() {
             return Ok(());
         }
         let mut left = Vec::new();
         for (path, status) in PARENTS.map(|parent| self.entries(Path::new(parent))).concat() {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let is_nodes = SYSTEM.contains(&&*name) || name.starts_with("migd") || paths::is_system(&path);
+            let is_nodes = SYSTEM.contains(&&*name) || name.starts_with("migd") || places::is_common_directory(&path);
             if status.kind != FileKind::Directory || is_nodes {
                 continue;
             }

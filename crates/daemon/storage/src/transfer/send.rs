@@ -20,6 +20,7 @@ use volumes::transfer::Transfer;
 use super::standby::sender;
 use crate::context::StorageContext;
 use crate::context::transfers::{Outgoing, Shared, Transfers};
+use crate::files::job_files::JobFiles;
 use crate::link::connection;
 use crate::link::standby_link::{Pauses, Refresh, RefreshHold, StandbyLink};
 use crate::plan::{Planner, Subject};
@@ -91,6 +92,17 @@ impl FileTransfer {
         }))
     }
 
+    /// See [`Planner::follow`].
+    ///
+    /// # Errors
+    /// As [`FileTransfer::with`].
+    #[boxed]
+    pub async fn follow(&self, mut files: JobFiles) -> Result<(), ApiError> {
+        let paths = &self.node.paths;
+        files.excluded.extend([paths.root().to_owned(), paths.volumes(), paths.images()]);
+        self.with(|planner| planner.follow(files)).await
+    }
+
     /// Refreshes the job's standby copy on the target, if there is one. The later rounds go to its journal, so it stays
     /// consistent if the migration fails.
     ///
@@ -148,6 +160,8 @@ impl FileTransfer {
         let _ =
             tokio::task::spawn_blocking(move || planner.lock().unwrap_or_else(PoisonError::into_inner).take().map(end))
                 .await;
+        // The lists of a large tree have left many small holes.
+        tokio::task::spawn_blocking(sys::heap::trim);
     }
 }
 

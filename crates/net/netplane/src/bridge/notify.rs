@@ -73,8 +73,11 @@ impl Bridge {
             self.reply(call, None, Reply::Done(Err(libc::ENOSYS)));
             return;
         }
-        if let libc::SYS_clock_gettime | libc::SYS_getrusage | libc::SYS_times | libc::SYS_sched_setaffinity =
-            call.number
+        if let libc::SYS_clock_gettime
+        | libc::SYS_getrusage
+        | libc::SYS_times
+        | libc::SYS_sched_setaffinity
+        | libc::SYS_truncate = call.number
         {
             if self.added_calls.as_ref().is_none_or(|calls| calls.send(*call).is_err()) {
                 self.reply(call, None, Reply::Proceed);

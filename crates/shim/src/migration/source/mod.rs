@@ -542,6 +542,7 @@ impl Driver {
                 (Left::Gone(Some(Box::new(Leftovers { tree, sandbox, plane, links }))), None)
             }
         };
+        shared.files.stop();
         let sent = self.peer.sent_bytes();
         let mut summary = self.stats.summary(&shared.file.node.name, &target.name, epoch, over, sent);
         (summary.throttled, summary.predicted_downtime) =

@@ -228,7 +228,7 @@ impl Driver {
         if let Err(error) = tree.freeze() {
             return blocked(&error);
         }
-        self.files.begin_last_round();
+        self.files.begin_last_round(self.job.shared.files.get().as_deref());
         // Query the net thread first: it can't respond while it freezes the sockets.
         self.pause.timeline.enter(DowntimeCause::Sockets);
         let externals = self.job.externals();

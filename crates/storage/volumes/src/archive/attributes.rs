@@ -9,7 +9,7 @@ use tar_reader::{Entry, Kind, display};
 use super::acl::Acl;
 use super::error::{ArchiveError, Result};
 use crate::files::metadata::LABEL;
-use crate::files::tree::{MARK, proc_path};
+use crate::files::tree::{FILE_MARK, MARK, proc_path};
 
 /// The set-user-ID and set-group-ID bits.
 const SET_ID_BITS: u32 = 0o6000;
@@ -39,7 +39,7 @@ impl Attributes {
             return Ok(Attributes { owner: None, mode, mtime, xattrs: Vec::new() });
         }
         let mut xattrs = entry.xattrs.clone();
-        xattrs.retain(|(name, _)| name != MARK.as_bytes() && name != LABEL);
+        xattrs.retain(|(name, _)| ![MARK.as_bytes(), FILE_MARK.as_bytes(), LABEL].contains(&&name[..]));
         if let Some(mode) = &mut mode
             && let Some(acl) = acl_in_text(entry, ACCESS_ACL)?
             && let Some(mask) = acl.mask()

@@ -69,19 +69,24 @@ impl Destination {
     /// # Errors
     /// If the source doesn't fit the destination, or a file can't be written. Complete files stay.
     pub fn receive(self, input: &mut dyn BufRead, preserves: bool) -> Result<()> {
-        self.copy(input, preserves, (Purpose::Copy, &|| Ok(())))
+        self.copy(input, preserves, (Purpose::Copy, &|| Ok(()))).map(drop)
     }
 
     /// As [`Destination::receive`], but the files take their places together, after `confirm` has succeeded. Only if there is
-    /// no room for both the old and the new files, that happens several times.
+    /// no room for both the old and the new files, that happens several times. Returns their paths.
     ///
     /// # Errors
     /// As [`Destination::receive`]; that of `confirm` as [`ArchiveError::Stream`].
-    pub fn receive_whole(self, input: &mut dyn BufRead, preserves: bool, confirm: Confirm<'_>) -> Result<()> {
+    pub fn receive_whole(self, input: &mut dyn BufRead, preserves: bool, confirm: Confirm<'_>) -> Result<Vec<PathBuf>> {
         self.copy(input, preserves, (Purpose::WholeCopy, confirm))
     }
 
-    fn copy(self, input: &mut dyn BufRead, preserves: bool, (purpose, confirm): (Purpose, Confirm<'_>)) -> Result<()> {
+    fn copy(
+        self,
+        input: &mut dyn BufRead,
+        preserves: bool,
+        (purpose, confirm): (Purpose, Confirm<'_>),
+    ) -> Result<Vec<PathBuf>> {
         let (input, top) = Input::open(input)?;
         if is_device(&top) && !preserves {
             return Err(ArchiveError::of_entry(&top.path, "it is a device, which only -a copies"));
@@ -103,14 +108,14 @@ impl Destination {
     /// # Errors
     /// If that is no directory, or as [`Destination::receive`]. A faulty archive changes no file.
     pub fn extract(self, input: &mut dyn BufRead, preserves: bool) -> Result<()> {
-        self.extract_whole(input, preserves, &|| Ok(()))
+        self.extract_whole(input, preserves, &|| Ok(())).map(drop)
     }
 
-    /// As [`Destination::extract`], if `confirm` succeeds once the archive is verified.
+    /// As [`Destination::extract`], if `confirm` succeeds once the archive is verified. Returns the files' paths.
     ///
     /// # Errors
     /// As [`Destination::extract`]; that of `confirm` as [`ArchiveError::Stream`].
-    pub fn extract_whole(self, input: &mut dyn BufRead, preserves: bool, confirm: Confirm<'_>) -> Result<()> {
+    pub fn extract_whole(self, input: &mut dyn BufRead, preserves: bool, confirm: Confirm<'_>) -> Result<Vec<PathBuf>> {
         if self.place.kind != Some(FileKind::Directory) {
             return Err(invalid(&self.path, "is not a directory"));
         }

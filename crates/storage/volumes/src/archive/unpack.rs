@@ -5,10 +5,13 @@
 //! aren't inherited.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
@@ -93,11 +96,13 @@ impl<'a> Unpacker<'a> {
         self.reserved.insert(path.to_vec(), name).map_or(Ok(()), |twin| self.folder.remove(&twin))
     }
 
-    /// Creates `first` and all further entries.
-    pub fn run(mut self, first: Entry) -> Result<()> {
-        let mut next = Some(first);
+    /// Creates `first` and all further entries. Unless they are a volume, returns their paths in their mount namespace.
+    pub fn run(mut self, first: Entry) -> Result<Vec<PathBuf>> {
+        let top = std::fs::read_link(proc_path(self.folder)).ok().filter(|_| self.purpose != Purpose::Volume);
+        let (mut next, mut placed) = (Some(first), Vec::new());
         while let Some(entry) = next {
             if let Some(path) = self.place(&entry.path)? {
+                placed.extend(top.iter().filter(|_| !path.is_empty()).map(|top| top.join(OsStr::from_bytes(&path))));
                 self.create(path, &entry)?;
             }
             if !self.defers() {
@@ -110,7 +115,8 @@ impl<'a> Unpacker<'a> {
         self.directories.iter().rev().try_for_each(|(path, attributes)| {
             let directory = self.folder.open_beneath(path, OFlags::PATH | OFlags::DIRECTORY, 0);
             directory.and_then(|directory| attributes.apply(directory)).in_file(path)
-        })
+        })?;
+        Ok(placed)
     }
 
     fn defers(&self) -> bool {

@@ -59,7 +59,7 @@ pub enum CopyState {
     Stale,
 }
 
-const STATES: [(CopyState, &str); 3] =
+pub(crate) const STATES: [(CopyState, &str); 3] =
     [(CopyState::Partial, "partial"), (CopyState::Complete, "complete"), (CopyState::Stale, "stale")];
 
 impl Mark {

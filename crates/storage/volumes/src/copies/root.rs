@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::{fs, io};
 
@@ -17,7 +17,7 @@ use crate::files::flags;
 use crate::files::mount_table::{self, Mount};
 use crate::files::scan::{self, Item, Selection};
 use crate::files::status::{FileKind, Status, Time};
-use crate::files::tree::{DirHandle, join, proc_path};
+use crate::files::tree::{DirHandle, proc_path};
 use crate::files::users::{self, User};
 use crate::image::{Image, birth_times};
 
@@ -188,7 +188,7 @@ impl Root {
         }
         let read = || Ok::<_, io::Error>((fs::read_link(proc_path(&self.folder))?, mount_table::read()?));
         let (own, table) = read().at(|| self.shown(&[]))?;
-        let prefix = join(own.as_os_str().as_bytes(), b"");
+        let prefix = own.join("").into_os_string().into_vec();
         let relative = |mut mount: Mount| {
             mount.point = mount.point.strip_prefix(&prefix[..])?.to_vec();
             Some(mount)

@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::fs::OFlags;
@@ -59,6 +60,8 @@ pub struct Storage {
     locks: Arc<Locks>,
     mounting: Mutex<()>,
     allows_unreserved: bool,
+    /// Counts the occasions on which a transfer may have come to rely on a file that another has copied.
+    pub(crate) inspections: AtomicU64,
 }
 
 impl Storage {
@@ -71,8 +74,8 @@ impl Storage {
     /// As [`Storage::new`]. If it `allows_unreserved`, it also creates images on a disk that can't reserve space for them.
     pub fn allowing_unreserved(node: &str, root: &Path, directory: &Path, allows_unreserved: bool) -> Arc<Storage> {
         let (node, root, directory) = (node.to_owned(), root.to_owned(), directory.to_owned());
-        let (locks, mounting) = Default::default();
-        Arc::new(Storage { node, root, directory, locks, mounting, allows_unreserved })
+        let (locks, mounting, inspections) = Default::default();
+        Arc::new(Storage { node, root, directory, locks, mounting, allows_unreserved, inspections })
     }
 
     /// Fails if a new image couldn't keep its writes on a full disk.
@@ -144,6 +147,10 @@ impl Storage {
     /// # Errors
     /// As read(2).
     pub fn digest(&self, path: &Path) -> Result<Option<Digest>> {
+        self.digest_unless_leased(path, &Leases::read())
+    }
+
+    pub(crate) fn digest_unless_leased(&self, path: &Path, leases: &Leases) -> Result<Option<Digest>> {
         let digest = || {
             // Opening a device can have effects, so the type is checked first.
             let pinned = lookup::follow(&self.top().map_err(io::Error::other)?, relative(path), OFlags::PATH)?;
@@ -151,7 +158,7 @@ impl Storage {
             if status.kind != FileKind::Regular {
                 return Ok(None);
             }
-            Leases::read().check(&status)?;
+            leases.check(&status)?;
             Digest::of_file(&File::open(proc_path(&pinned))?).map(Some)
         };
         match digest() {
@@ -265,9 +272,15 @@ impl Storage {
 
     /// The names of all scratch directories.
     pub fn scratch_names(&self) -> Vec<String> {
+        self.own_names("scratch")
+    }
+
+    /// The names for which [`Storage::own_file`] exists with this extension.
+    pub fn own_names(&self, extension: &str) -> Vec<String> {
         let directories = [self.directory.clone(), self.directory.join(MEMORY)];
-        let entries = directories.into_iter().flat_map(fs::read_dir).flatten().flatten();
-        entries.filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(".scratch")?.to_owned())).collect()
+        let paths = directories.into_iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
+        let paths = paths.filter(|path| path.extension().is_some_and(|it| it == extension));
+        paths.filter_map(|path| Some(path.file_stem()?.to_str()?.to_owned())).collect()
     }
 
     /// The free space for images and scratch directories.
@@ -290,12 +303,18 @@ impl Storage {
     /// # Errors
     /// As write(2).
     pub fn set_baseline(&self, id: &str, baseline: &Baseline) -> Result<()> {
-        let path = self.own_file(id, "baseline")?;
-        let written = match baseline.to_bytes() {
-            bytes if bytes.is_empty() => {
-                fs::remove_file(&path).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })
-            }
-            bytes => create_private_dir(&self.directory).and_then(|()| host::durable::replace_unsynced(&path, &bytes)),
+        self.set_own_file(id, "baseline", &baseline.to_bytes())
+    }
+
+    /// Replaces an [own file](Storage::own_file) without syncing it. No content removes it.
+    ///
+    /// # Errors
+    /// As write(2).
+    pub fn set_own_file(&self, name: &str, extension: &str, content: &[u8]) -> Result<()> {
+        let path = self.own_file(name, extension)?;
+        let written = match content {
+            [] => fs::remove_file(&path).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) }),
+            _ => create_private_dir(&self.directory).and_then(|()| host::durable::replace_unsynced(&path, content)),
         };
         written.at(|| path)
     }

@@ -31,10 +31,14 @@ impl Digest {
 
     /// Hashes a whole file. Holes count as zeros, but aren't read.
     pub fn of_file(file: &File) -> io::Result<Digest> {
-        let size = file.metadata()?.len();
+        Digest::of_start(file, file.metadata()?.len())
+    }
+
+    /// The digest that a file would have if it ended at this size.
+    pub(crate) fn of_start(file: &File, size: u64) -> io::Result<Digest> {
         let mut hasher = Xxh3::new();
         hasher.update(&size.to_le_bytes());
-        let mut blocks = Blocks::new(BlockSize::MAX);
+        let mut blocks = Blocks::new(if size <= BlockSize::MIN.bytes() { BlockSize::MIN } else { BlockSize::MAX });
         blocks.begin(file, size)?;
         while let Some(block) = blocks.next(file)? {
             if block.data.iter().any(|byte| *byte != 0) {

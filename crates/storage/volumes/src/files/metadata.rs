@@ -13,7 +13,7 @@ use serde_bytes::ByteBuf;
 use super::content::Digest;
 use super::flags;
 use super::status::{FileKind, Status, Time};
-use super::tree::{ATTRIBUTE_MAX, DirHandle, MARK, proc_path};
+use super::tree::{ATTRIBUTE_MAX, DirHandle, FILE_MARK, MARK, proc_path};
 
 /// Not copied: SELinux labels files according to each node's own policy.
 pub(crate) const LABEL: &[u8] = b"security.selinux";
@@ -128,7 +128,10 @@ impl Handle<'_> {
             list => list?,
         };
         let mut attributes = Vec::new();
-        for name in list.split(|byte| *byte == 0).filter(|name| ![&[], MARK.as_bytes(), LABEL].contains(name)) {
+        for name in list
+            .split(|byte| *byte == 0)
+            .filter(|name| ![&[], MARK.as_bytes(), FILE_MARK.as_bytes(), LABEL].contains(name))
+        {
             match read_sized(|buffer| match self {
                 Handle::Open(file) => rustix::fs::fgetxattr(file.as_fd(), name, buffer),
                 Handle::Path(path) => rustix::fs::getxattr(path, name, buffer),

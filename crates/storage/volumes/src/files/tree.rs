@@ -16,6 +16,8 @@ use rustix::io::Errno;
 
 /// The extended attribute that identifies a copy ([`crate::Mark`]). It is never copied.
 pub(crate) const MARK: &str = "trusted.migd.copy";
+/// The same for a copy of a file outside the volumes.
+pub(crate) const FILE_MARK: &str = "trusted.migd.file";
 /// The prefix of the [`random_name`] of a [staged](is_staged) file.
 pub(crate) const STAGED: &str = ".migd-cp-";
 /// Longest list of extended attributes, and longest value (xattr(7)).

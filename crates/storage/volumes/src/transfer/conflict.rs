@@ -165,6 +165,12 @@ impl Needs {
         }
     }
 
+    /// Adds a single entry, which may take a new inode.
+    pub fn add_entry(&mut self, root: &Root, path: &[u8], space: &Space, bytes: u64, is_new: bool) {
+        let need = self.on(root, path, space);
+        (need.bytes, need.inodes) = (need.bytes + i128::from(bytes), need.inodes + i128::from(is_new));
+    }
+
     fn on(&mut self, root: &Root, point: &[u8], space: &Space) -> &mut Need {
         self.0.entry(space.device).or_insert_with(|| Need {
             path: root.shown(point),

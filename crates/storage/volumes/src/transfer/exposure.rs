@@ -14,10 +14,10 @@ use serde_bytes::ByteBuf;
 use super::protocol::{Request, Response};
 use super::{Conflict, Transfer, bytes};
 use crate::copies::root::Root;
-use crate::copies::storage::{Location, Storage, relative};
+use crate::copies::storage::{Storage, relative};
 use crate::error::{At, Result, StorageError};
 use crate::files::access::{self, Account, Permissions};
-use crate::files::scan::{Item, Selection};
+use crate::files::scan::Item;
 
 /// How the target gets a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,9 +42,15 @@ pub(super) struct Exposure {
 }
 
 impl Exposure {
-    /// Notes the entries of a tree that is copied to `to`.
-    pub fn add_tree(&mut self, root: &Root, (to, selection): (&Location, &Selection), items: &[Item]) -> Result<()> {
-        let is_visible = matches!(to, Location::Directory(_));
+    /// Notes copied entries. They are visible unless they go to migd's own directory. The directories above a top entry are
+    /// the target's.
+    pub fn add_items(
+        &mut self,
+        root: &Root,
+        is_visible: bool,
+        is_top: impl Fn(&[u8]) -> bool,
+        items: &[Item],
+    ) -> Result<()> {
         let mut last_encrypted: Option<PathBuf> = None;
         for Item { path, status } in items.iter().filter(|item| is_visible || item.status.has_flags) {
             let mut permissions = Permissions::of_mode(status);
@@ -60,7 +66,7 @@ impl Exposure {
             }
             if is_visible {
                 permissions.favored().for_each(|account| self.add_account(account, || Some(root.shown(path))));
-                if path.is_empty() != matches!(selection, Selection::Files(_)) {
+                if is_top(path) {
                     self.paths.insert((root.shown(path), Arrival::Copied));
                 }
             }
@@ -127,7 +133,15 @@ impl Transfer {
             }
             self.exposure.checked.insert(account);
         }
-        Ok(files.into_iter().zip(paths).find_map(|((path, arrival, ours), theirs)| judge(path, arrival, &ours, theirs)))
+        Ok(files.into_iter().zip(paths).find_map(|((path, arrival, ours), mut theirs)| {
+            // A listed directory gets the source's permissions.
+            for (depth, theirs) in theirs.iter_mut().enumerate().filter(|_| arrival != Arrival::Encrypted) {
+                if self.is_listed(&path.components().take(depth + 1).collect::<PathBuf>()) {
+                    theirs.clone_from(&ours[depth]);
+                }
+            }
+            judge(path, arrival, &ours, theirs)
+        }))
     }
 }
 

@@ -10,7 +10,6 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
 use std::path::Path;
 
 use rustix::fs::OFlags;
@@ -20,6 +19,7 @@ use super::connection::Connection;
 use super::model::{Difference, Inode, Model};
 use super::protocol::{Change, LinkTo, Request, Response, Summary, TreeId, TreeSpec};
 use super::scope::{Paths, Scanner};
+use super::write_protection::WriteProtection;
 use super::{Round, delta, renames};
 use crate::copies::mark::Sealing;
 use crate::copies::root::{Root, is_marked};
@@ -56,7 +56,7 @@ pub(super) struct Mirror {
     /// The entries that bear marks when the tree is planned.
     mount_roots: Vec<Item>,
     tracker: Option<Tracker>,
-    write_tracking: HashMap<u64, WriteTracking>,
+    protection: WriteProtection,
     blocks: Blocks,
     /// Whether the target journals the changes, so that the birth times can't precede the content.
     pub is_journaled: bool,
@@ -84,30 +84,6 @@ struct Known {
     settled: Option<(Time, u64)>,
     /// Set for regular files, once the target's hashes have been fetched.
     summary: Option<Summary>,
-}
-
-/// When a file system updates the `ctime` for a write through a mapping.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WriteTracking {
-    /// At the first write after sync_file_range(2).
-    AfterWriteback,
-    /// At the first write after fdatasync(2): the pages belong to an underlying file system.
-    AfterSync,
-    /// Never, as on tmpfs. The last round reads all files.
-    None,
-}
-
-impl WriteTracking {
-    fn of(file: &File) -> io::Result<WriteTracking> {
-        // linux/magic.h
-        const EXT4_XFS_BTRFS_F2FS: [i64; 4] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010];
-        const OVERLAY_ZFS_NFS: [i64; 3] = [0x794c_7630, 0x2fc1_2fc1, 0x6969];
-        Ok(match rustix::fs::fstatfs(file)?.f_type {
-            kind if EXT4_XFS_BTRFS_F2FS.contains(&kind) => WriteTracking::AfterWriteback,
-            kind if OVERLAY_ZFS_NFS.contains(&kind) => WriteTracking::AfterSync,
-            _ => WriteTracking::None,
-        })
-    }
 }
 
 /// The state of one round.
@@ -156,7 +132,7 @@ impl Mirror {
             marked: Vec::new(),
             mount_roots: ours.iter().filter(|item| is_marked(item)).cloned().collect(),
             tracker: None,
-            write_tracking: HashMap::new(),
+            protection: WriteProtection::default(),
             is_journaled: false,
             copies_flags: false,
             can_rename: false,
@@ -403,7 +379,7 @@ impl Mirror {
 
     /// Whether the target's copy of a regular file may be outdated. If a walk finds so, all of the file becomes pending.
     fn must_read(&mut self, status: &Status, pass: &Pass<'_>) -> bool {
-        let is_untracked = pass.is_last && self.write_tracking.get(&status.device) == Some(&WriteTracking::None);
+        let is_untracked = pass.is_last && self.protection.has_failed(status.device);
         let is_suspect = pass.is_walk && (is_untracked || !is_unchanged(&self.known, status));
         let Some(tracker) = &mut self.tracker else { return is_suspect };
         if is_suspect {
@@ -474,7 +450,7 @@ impl Mirror {
             content::wait_for_all_writers(&file);
         }
         if settled.is_some() || is_tracked {
-            self.write_protect(&file, &status).at(|| self.root.shown(&item.path))?;
+            self.protection.protect(&file, &status).at(|| self.root.shown(&item.path))?;
         }
         if is_tracked {
             // A write dirties its pages before it extends the file.
@@ -526,18 +502,6 @@ impl Mirror {
                 verify(rustix::fs::open(proc_path(&pinned), flags, rustix::fs::Mode::empty())?.into())
             }
             opened => opened,
-        }
-    }
-
-    fn write_protect(&mut self, file: &File, status: &Status) -> io::Result<()> {
-        let tracking = match self.write_tracking.get(&status.device) {
-            Some(tracking) => *tracking,
-            None => *self.write_tracking.entry(status.device).or_insert(WriteTracking::of(file)?),
-        };
-        match tracking {
-            WriteTracking::AfterWriteback => sys::fs::extents::write_back(file.as_fd()),
-            WriteTracking::AfterSync => file.sync_data(),
-            WriteTracking::None => Ok(()),
         }
     }
 

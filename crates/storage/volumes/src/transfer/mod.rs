@@ -8,6 +8,8 @@
 //! | `protocol`, `connection` | the messages, and the source's end of the connection |
 //! | `conflict` | whether the target's tree may be overwritten, and whether there is space |
 //! | `mirror`, `scope`, `renames`, `model`, `delta` | the source's side of a tree: change detection, renames and links, block differences |
+//! | `listed` | both sides of the files that aren't in a tree |
+//! | `write_protection` | makes writes through mappings visible to both kinds |
 //! | `exposure` | whether the target would let other users at the files |
 //! | `identity` | the device number and birth times that an image has on the target |
 //! | `receiver`, `replica`, `stash` | the target's side of the transfer, and of a tree |
@@ -33,6 +35,7 @@ mod frame;
 mod guard;
 mod identity;
 mod journal;
+mod listed;
 mod mirror;
 mod model;
 mod names;
@@ -46,6 +49,7 @@ mod reserve;
 mod scope;
 mod standby;
 mod stash;
+mod write_protection;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::{self, Read, Write};
@@ -59,6 +63,7 @@ use serde_bytes::ByteBuf;
 pub use conflict::Conflict;
 pub(crate) use identity::TargetIdentity;
 pub use journal::recover;
+pub use listed::{Claim, ListSpec, Purpose, Refusal};
 pub use receiver::{StandbyEvent, Undecided, serve, serve_standby};
 pub use standby::Backlog;
 
@@ -75,6 +80,7 @@ use crate::files::status::{FileKind, Status};
 use crate::files::users::User;
 use conflict::Needs;
 use connection::Connection;
+use listed::Listed;
 use mirror::Mirror;
 use protocol::{Examined, Request, Response, TreeId, TreeSpec};
 use standby::{Journaling, Points};
@@ -106,6 +112,7 @@ pub struct Transfer {
     probed: HashMap<PathBuf, bool>,
     examined: usize,
     mirrors: Vec<Mirror>,
+    listed: Option<Box<Listed>>,
     /// Entries to create at the target, parents first.
     missing: BTreeMap<PathBuf, Request>,
     needs: Needs,
@@ -130,6 +137,7 @@ impl Transfer {
             probed: HashMap::new(),
             examined: 0,
             mirrors: Vec::new(),
+            listed: None,
             missing: BTreeMap::new(),
             needs: Needs::default(),
             exposure: Default::default(),
@@ -147,6 +155,11 @@ impl Transfer {
     /// Restricts the transfer to what a target of release 0.5 knows: no flags, renames, seals or repairs.
     pub fn assume_target_of_0_5(&mut self) {
         self.has_target_of_0_5 = true;
+    }
+
+    /// See [`Transfer::assume_target_of_0_5`].
+    pub fn has_target_of_0_5(&self) -> bool {
+        self.has_target_of_0_5
     }
 
     /// Looks up paths on the target.
@@ -216,9 +229,14 @@ impl Transfer {
     ///
     /// One probe covers everything beneath the deeper of the two nodes' last mount points on the path.
     pub fn is_shared(&mut self, path: &Path, ours: &Lookup, theirs: &Lookup) -> Result<bool> {
+        Ok(self.probe(path, ours, theirs)? == Some(true))
+    }
+
+    /// `None` if the source can't create a probe.
+    fn probe(&mut self, path: &Path, ours: &Lookup, theirs: &Lookup) -> Result<Option<bool>> {
         let depth = ours.mount_depth.max(theirs.mount_depth);
         if ours.is_diverted || theirs.is_diverted || depth > theirs.existing_depth {
-            return Ok(false);
+            return Ok(Some(false));
         }
         let mut directories: Vec<&Path> = path.ancestors().collect();
         directories.reverse();
@@ -226,13 +244,13 @@ impl Transfer {
         // Probe the outermost directory that the source can write to.
         for directory in directories.into_iter().take(ours.existing_depth + 1).skip(depth) {
             if let Some(is_shared) = self.probed.get(directory) {
-                return Ok(*is_shared);
+                return Ok(Some(*is_shared));
             }
             let Ok(probe) = Probe::create(&top, relative(directory)) else { continue };
             self.connection.confirm(&Request::TakeProbe(probe.path.clone().into()))?;
-            return Ok(*self.probed.entry(directory.to_owned()).or_insert(probe.was_removed()));
+            return Ok(Some(*self.probed.entry(directory.to_owned()).or_insert(probe.was_removed())));
         }
-        Ok(false)
+        Ok(None)
     }
 
     /// The index of the first of these files whose content differs. Both nodes read at the same time.
@@ -385,12 +403,14 @@ impl Transfer {
 
     /// Whether any tree or file is copied.
     pub fn copies_anything(&self) -> bool {
-        !self.mirrors.is_empty()
+        !self.mirrors.is_empty() || self.listed.as_ref().is_some_and(|listed| listed.has_copies())
     }
 
     /// Whether anything is planned that has had no round yet.
     pub fn has_unsent(&self) -> bool {
-        !self.missing.is_empty() || self.mirrors.iter().any(|mirror| !mirror.has_begun)
+        !self.missing.is_empty()
+            || self.mirrors.iter().any(|mirror| !mirror.has_begun)
+            || self.listed.as_ref().is_some_and(|listed| listed.has_unsent())
     }
 
     fn plan_selection(&mut self, owner: &str, from: &Path, selection: Selection, to: &Location) -> Result<&mut Mirror> {
@@ -428,7 +448,8 @@ impl Transfer {
         {
             self.flagged = Some(root.shown(&item.path));
         }
-        self.exposure.add_tree(root, (to, &selection), &ours)?;
+        let is_top = |path: &[u8]| path.is_empty() != matches!(selection, Selection::Files(_));
+        self.exposure.add_items(root, matches!(to, Location::Directory(_)), is_top, &ours)?;
         let leases = Leases::read();
         ours.iter().try_for_each(|item| leases.check(&item.status).at(|| root.shown(&item.path)))?;
         let block_size = BlockSize::for_tree(ours.iter().map(|item| item.status.allocated).sum());
@@ -536,6 +557,7 @@ impl Transfer {
     /// Declares that the trees may have changed since the last round, so that the next one covers them again.
     pub fn resume(&mut self) {
         self.mirrors.iter_mut().for_each(|mirror| mirror.is_complete = false);
+        self.listed.iter_mut().for_each(|listed| listed.resume());
     }
 
     fn run(&mut self, is_last: bool) -> Result<Round> {
@@ -547,7 +569,8 @@ impl Transfer {
             self.connection.queue(&Request::Journal)?;
         }
         let mut pending = self.mirrors.iter_mut().filter(|mirror| !(is_last && mirror.is_complete)).peekable();
-        if pending.peek().is_none() && self.missing.is_empty() && !is_last {
+        let listed = self.listed.as_mut().filter(|listed| listed.is_due(is_last));
+        if pending.peek().is_none() && listed.is_none() && self.missing.is_empty() && !is_last {
             return Ok(round);
         }
         for request in std::mem::take(&mut self.missing).into_values() {
@@ -570,6 +593,10 @@ impl Transfer {
             }
             mirror.round(&mut self.connection, is_last, &mut round)?;
         }
+        if let Some(listed) = listed {
+            let spare = self.tracks_changes.then(|| self.storage.own_directory());
+            listed.round(&mut self.connection, is_last, spare, &mut round)?;
+        }
         if begins_journal {
             self.connection.confirm(&Request::Point)?;
             self.mirrors.iter().try_for_each(|mirror| mirror.send_late_birth_times(&mut self.connection))?;
@@ -585,6 +612,7 @@ impl Transfer {
         }
         // If this request is lost, the target's daemon determines the outcome (see `Undecided`).
         let _ = self.connection.confirm(&Request::Commit);
+        self.listed.iter().for_each(|listed| listed.leave());
     }
 
     /// Aborts the transfer and waits for the target to roll back. The source's copies stay current.

@@ -4,13 +4,15 @@
 //!  source                                    target
 //!    Look, Digests, Children, TakeProbe,
 //!    FindUser, Examine, Identify,
-//!    Access                         ----->   responds; changes nothing
+//!    Access, MountPoints, Inspect,
+//!    Names, FindWriter              ----->   responds; changes nothing
 //!    Ensure, Accept                 ----->   creates parents and logs; marks the trees as partial
 //!    Rescue                         ----->   saves the files that another program has written to a standby copy
 //!  for each image:
 //!    Select, Change..., BirthTimes  ----->   creates the entries without content, and sets their birth times
 //!  each round:
 //!    Select, Change..., Hashes      ----->   applies the changes
+//!    SelectList, Record, Change...  ----->   the same for the listed files
 //!    Sync                           ----->   makes them durable; after the last round, marks the trees as complete
 //!  each refresh of a standby copy:
 //!    rounds, PreparePoint, a last
@@ -28,6 +30,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use super::identity::TargetIdentity;
+use super::listed::inspection::Inspected;
 use crate::copies::lookup::{Lookup, Space};
 use crate::copies::mark::{CopyState, Mark};
 use crate::copies::storage::Location;
@@ -95,6 +98,18 @@ pub(super) enum Request {
     Rescue(TreeId, Vec<ByteBuf>),
     /// [`Response::Access`].
     Access(Vec<ByteBuf>, Vec<Account>),
+    /// [`Response::Names`] with one list: the node's mount points. From here on, paths are relative to the node's root.
+    MountPoints,
+    /// [`Response::Inspected`].
+    Inspect(Vec<ByteBuf>),
+    /// [`Response::Names`] in these directories.
+    Names(Vec<ByteBuf>),
+    /// As `FindUser`, for a process that can write to the file.
+    FindWriter(Vec<(u64, u64)>),
+    /// As `Select`, for the listed files of the job with this ID.
+    SelectList(String, BlockSize),
+    /// Begins or continues that job's record.
+    Record { bytes: ByteBuf, is_start: bool },
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -134,6 +149,8 @@ pub(super) enum Change {
     SetMetadata { path: ByteBuf, kind: FileKind, metadata: Metadata },
     /// Gives an entry a name that is free. Release 0.5 lacks it.
     Rename { from: ByteBuf, to: ByteBuf },
+    /// Sets the state with which the following listed files are marked.
+    Marking(CopyState),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -157,6 +174,8 @@ pub(super) enum Response {
     Rescued(ByteBuf),
     /// The permissions along each path, and the name of each account.
     Access(Vec<Vec<Permissions>>, Vec<Option<String>>),
+    Inspected(Vec<Inspected>),
+    Names(Vec<Vec<ByteBuf>>),
 }
 
 /// The target's existing copy of a tree.

@@ -1,10 +1,14 @@
 //! The target's side of a transfer. It executes the source's requests and makes no decisions.
 
+use std::cell::LazyCell;
 use std::ffi::OsStr;
 use std::io::{self, BufReader, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use serde_bytes::ByteBuf;
 
 use super::connection::BUFFER_BYTES;
 use super::fit::Room;
@@ -12,14 +16,17 @@ use super::frame::{receive, send};
 use super::guard::{Alarm, Occasion};
 use super::identity::TargetIdentity;
 use super::journal::Journal;
+use super::listed::inspection;
+use super::listed::receiving::ListReplica;
 use super::protocol::{Change, Failure, Request, Response, TreeId};
 use super::repair;
 use super::replica::{self, ExaminedTree, Replica, Replicas};
 use crate::copies::baseline::Baseline;
 use crate::copies::mark::{self, CopyState, Sealing};
-use crate::copies::storage::{Storage, relative};
+use crate::copies::storage::{Location, Storage, relative};
 use crate::error::{At, Result, StorageError};
 use crate::files::content::BlockSize;
+use crate::files::leases::Leases;
 use crate::files::metadata::{self, Metadata};
 use crate::files::status::{FileKind, Time};
 use crate::files::tree::parent;
@@ -83,7 +90,9 @@ enum Tree {
 struct Receiver {
     storage: Arc<Storage>,
     trees: Vec<Tree>,
-    selected: TreeId,
+    /// `None` for the listed files.
+    selected: Option<TreeId>,
+    list: Option<ListReplica>,
     /// Entries outside the trees that the transfer has created, and how many of them are durable.
     ensured: Vec<Vec<u8>>,
     synced: usize,
@@ -111,7 +120,8 @@ impl Receiver {
         let mut receiver = Receiver {
             storage: Arc::clone(storage),
             trees: Vec::new(),
-            selected: 0,
+            selected: Some(0),
+            list: None,
             ensured: Vec::new(),
             synced: 0,
             failure: None,
@@ -147,6 +157,8 @@ impl Receiver {
                 | Request::Journal
                 | Request::Accept(..)
                 | Request::Select(_)
+                | Request::SelectList(..)
+                | Request::Record { .. }
                 | Request::Change(_) => {
                     if self.failure.is_none() {
                         self.failure = self.change(request, &data).err().as_ref().map(failure);
@@ -159,6 +171,7 @@ impl Receiver {
                         self.roll_back();
                     }
                     (self.trees, self.ensured, self.may_be_in_use) = (Vec::new(), Vec::new(), false);
+                    self.list = None;
                     Response::Done
                 }
                 request => match self.failure.clone() {
@@ -205,12 +218,21 @@ impl Receiver {
                 self.storage.set_baseline(&owner, &Baseline::from_bytes(&baseline))
             }
             Request::Select(id) => {
-                (self.selected, self.may_be_in_use) = (id, false);
+                (self.selected, self.may_be_in_use) = (Some(id), false);
                 let (replica, journal) = self.selection()?;
                 replica.resume_guard();
                 if journal.is_none() { replica.begin() } else { Ok(()) }
             }
-            Request::Change(change) => match (self.selected, self.selection()?) {
+            Request::SelectList(owner, block_size) => {
+                (self.selected, self.may_be_in_use) = (None, false);
+                if self.list.is_none() {
+                    self.list = Some(ListReplica::new(&self.storage, owner, block_size)?);
+                }
+                Ok(())
+            }
+            Request::Record { bytes, is_start } => self.list()?.record(&bytes, is_start),
+            Request::Change(change) if self.selected.is_none() => self.list()?.apply(&change, data),
+            Request::Change(change) => match (self.selected.unwrap_or_default(), self.selection()?) {
                 (_, (replica, None)) => replica.apply(&change, data),
                 (id, (replica, Some(journal))) => journal.append((id, replica), change, data),
             },
@@ -225,8 +247,9 @@ impl Receiver {
                 Response::Lookups(paths.iter().map(|path| storage.look_up(as_path(path))).collect::<Result<_>>()?)
             }
             Request::Digests(tree, paths) => {
-                let digest = |path: &serde_bytes::ByteBuf| match tree.map(|id| self.trees.get(id)) {
-                    None => storage.digest(as_path(path)),
+                let leases = LazyCell::new(Leases::read);
+                let digest = |path: &ByteBuf| match tree.map(|id| self.trees.get(id)) {
+                    None => storage.digest_unless_leased(as_path(path), &leases),
                     Some(Some(Tree::Examined(offered))) => offered.digest(path),
                     Some(_) => Err(StorageError::unexpected()),
                 };
@@ -238,6 +261,17 @@ impl Receiver {
                 Response::Done
             }
             Request::FindUser(files) => Response::User(users::find(&files.into_iter().collect())),
+            Request::FindWriter(files) => Response::User(users::find_writer(&files.into_iter().collect(), None)),
+            Request::MountPoints => {
+                let root = storage.open(&Location::directory(Path::new("/")))?.ok_or_else(StorageError::unexpected)?;
+                Response::Names(vec![root.mount_points()?.into_iter().map(ByteBuf::from).collect()])
+            }
+            Request::Inspect(paths) => {
+                storage.inspections.fetch_add(1, Ordering::SeqCst);
+                self.list.iter_mut().for_each(ListReplica::note_own_inspection);
+                Response::Inspected(inspection::inspect(&storage, &paths)?)
+            }
+            Request::Names(paths) => Response::Names(inspection::names(&storage, &paths)?),
             Request::Access(paths, accounts) => super::exposure::describe(&storage, &paths, &accounts)?,
             Request::Examine(spec) => {
                 // Keep tree ids in step: the source counts this request even if it fails.
@@ -247,11 +281,13 @@ impl Receiver {
                 self.trees.push(Tree::Examined(Box::new(offered)));
                 Response::Examined(examined)
             }
+            Request::Hashes(paths) if self.selected.is_none() => {
+                Response::Hashes(paths.iter().map(|path| self.list()?.summary(path)).collect::<Result<_>>()?)
+            }
             Request::Hashes(paths) => {
-                let (id, (replica, journal)) = (self.selected, self.selection()?);
-                let origin = |path: serde_bytes::ByteBuf| {
-                    journal.as_ref().map(|journal| journal.origin(id, &path).into()).unwrap_or(path)
-                };
+                let (id, (replica, journal)) = (self.selected.unwrap_or_default(), self.selection()?);
+                let origin =
+                    |path: ByteBuf| journal.as_ref().map(|journal| journal.origin(id, &path).into()).unwrap_or(path);
                 Response::Hashes(paths.into_iter().map(|path| replica.summary(&origin(path))).collect::<Result<_>>()?)
             }
             Request::BirthTimes(times) => self.selection()?.0.set_birth_times(times).map(|()| Response::Done)?,
@@ -305,11 +341,15 @@ impl Receiver {
 
     /// The selected tree, and the journal if its changes go there.
     fn selection(&mut self) -> Result<(&mut Replica, Option<&mut Journal>)> {
-        let Some(Tree::Accepted(replica)) = self.trees.get_mut(self.selected) else {
+        let Some(Tree::Accepted(replica)) = self.selected.and_then(|id| self.trees.get_mut(id)) else {
             return Err(StorageError::unexpected());
         };
         let journal = self.standby.as_mut().and_then(|it| it.journal.as_mut()).filter(|_| replica.is_consistent);
         Ok((replica, journal))
+    }
+
+    fn list(&mut self) -> Result<&mut ListReplica> {
+        self.list.as_mut().ok_or_else(StorageError::unexpected)
     }
 
     /// Fails if another program has changed a tree.
@@ -347,6 +387,7 @@ impl Receiver {
 
     fn sync(&mut self, is_last: bool) -> Result<()> {
         self.sync_ensured()?;
+        self.list.iter_mut().try_for_each(ListReplica::sync)?;
         match self.standby.as_mut().and_then(|standby| standby.journal.as_mut()) {
             Some(_) if is_last => return self.reach_point(CopyState::Complete),
             Some(journal) => {
@@ -371,6 +412,9 @@ impl Receiver {
     }
 
     fn roll_back(&mut self) {
+        if let Some(Err(error)) = self.list.take().map(ListReplica::roll_back) {
+            tracing::warn!(%error, "can't restore the files that a job's were to replace");
+        }
         // The root of a standby copy has its mark, and so stays even if it is empty.
         let has_point = self.standby.as_ref().is_some_and(|standby| standby.as_of.is_some());
         let copies = replicas(&mut self.trees).into_values().filter(|_| has_point);

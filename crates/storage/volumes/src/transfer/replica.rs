@@ -31,7 +31,7 @@ use crate::files::tree::{DirHandle, is_within, moved, parent};
 use crate::image::InodeGoal;
 
 /// With more changed entries than this, one syncfs(2) is faster than an fsync(2) of each.
-const MANY_CHANGES: usize = 128;
+pub(super) const MANY_CHANGES: usize = 128;
 /// Writeback of a file starts after this many bytes, so that disk I/O overlaps with the transfer.
 const WRITEBACK_BYTES: u64 = 8 << 20;
 
@@ -206,9 +206,9 @@ pub(super) struct Replica {
     _lock: Option<Lock>,
 }
 
-struct OpenFile {
-    file: File,
-    path: Vec<u8>,
+pub(super) struct OpenFile {
+    pub file: File,
+    pub path: Vec<u8>,
     unwritten_bytes: u64,
 }
 
@@ -398,19 +398,7 @@ impl Replica {
     }
 
     pub fn summary(&mut self, path: &[u8]) -> Result<Summary> {
-        let mut summarize = || {
-            let file = File::from(self.root.folder.open_beneath(path, OFlags::RDONLY | OFlags::NOATIME, 0)?);
-            let status = Status::of(&file)?;
-            let data_bytes = self.blocks.begin(&file, status.size)?;
-            let mut hashes = Vec::new();
-            while let Some(block) = self.blocks.next(&file)? {
-                hashes.push((block.at, block.digest()));
-            }
-            let metadata = Some(Metadata::read(&Handle::Open(&file), &status)?.with_flags(&file)?.digest());
-            let preallocated = delta::preallocated(&file, &status, data_bytes)?;
-            Ok::<_, io::Error>(Summary { size: status.size, hashes, metadata, preallocated })
-        };
-        summarize().at(|| self.root.shown(path))
+        summarize(&self.root.folder, path, &mut self.blocks).at(|| self.root.shown(path))
     }
 
     /// Makes all changes durable. After the last round the tree is marked as complete.
@@ -420,17 +408,7 @@ impl Replica {
         }
         let folder = &self.root.folder;
         match std::mem::replace(&mut self.unsynced, Unsynced::Few(BTreeSet::new())) {
-            Unsynced::Few(paths) => {
-                let open = |path| Ok((mark::open(folder, path).at(|| folder.shown(path))?, path));
-                for paths in Vec::from_iter(&paths).chunks(MANY_CHANGES) {
-                    let files = paths.iter().map(|path| open(&path[..])).collect::<Result<Vec<_>>>()?;
-                    // Start writeback of all files before waiting for any.
-                    for (file, path) in &files {
-                        sys::fs::extents::start_writeback(file.as_fd()).at(|| folder.shown(path))?;
-                    }
-                    files.iter().try_for_each(|(file, path)| file.sync_all().at(|| folder.shown(path)))?;
-                }
-            }
+            Unsynced::Few(paths) => sync_each(folder, &paths)?,
             Unsynced::Many => {
                 for path in &self.marked {
                     mark::open(folder, path)
@@ -582,19 +560,11 @@ impl Replica {
     }
 
     fn open(&mut self, path: &[u8], create: Option<u64>, size: u64) -> io::Result<()> {
-        let flags = OFlags::WRONLY | OFlags::NOCTTY;
-        let file = File::from(match create {
-            Some(_) => self
-                .add(path, create, |folder| folder.open_beneath(path, flags | OFlags::CREATE | OFlags::EXCL, 0o600))?,
-            None => match self.root.folder.open_beneath(path, flags, 0) {
-                // Closing the file sets its flags again.
-                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                    flags::lift(&self.root.folder.file(path, false)?)?;
-                    self.root.folder.open_beneath(path, flags, 0)?
-                }
-                opened => opened?,
-            },
-        });
+        let flags = OFlags::WRONLY | OFlags::NOCTTY | OFlags::CREATE | OFlags::EXCL;
+        let file = match create {
+            Some(_) => self.add(path, create, |folder| folder.open_beneath(path, flags, 0o600))?.into(),
+            None => open_for_writing(&self.root.folder, path)?,
+        };
         if create.is_some() && matches!(self.spec.selection, Selection::Files(_)) {
             // Marking a single file is best effort; see `mark_each`.
             let _ = Marker { owner: &self.spec.owner, node: self.storage.node() }.begin(&file);
@@ -604,7 +574,7 @@ impl Replica {
             file.set_len(size)?;
         }
         self.note_change(path);
-        self.file = Some(OpenFile { file, path: path.to_vec(), unwritten_bytes: 0 });
+        self.file = Some(OpenFile::new(file, path));
         Ok(())
     }
 
@@ -633,7 +603,11 @@ impl Replica {
 }
 
 impl OpenFile {
-    fn apply(&mut self, change: &Change, data: &[u8]) -> io::Result<()> {
+    pub fn new(file: File, path: &[u8]) -> OpenFile {
+        OpenFile { file, path: path.to_vec(), unwritten_bytes: 0 }
+    }
+
+    pub fn apply(&mut self, change: &Change, data: &[u8]) -> io::Result<()> {
         match *change {
             Change::Write { at, length } => {
                 self.file.write_all_at(data, at)?;
@@ -668,6 +642,43 @@ impl OpenFile {
             _ => Err(io::ErrorKind::InvalidInput.into()),
         }
     }
+}
+
+/// The state of a regular file.
+pub(super) fn summarize(folder: &DirHandle, path: &[u8], blocks: &mut Blocks) -> io::Result<Summary> {
+    let file = File::from(folder.open_beneath(path, OFlags::RDONLY | OFlags::NOATIME, 0)?);
+    let status = Status::of(&file)?;
+    let data_bytes = blocks.begin(&file, status.size)?;
+    let mut hashes = Vec::new();
+    while let Some(block) = blocks.next(&file)? {
+        hashes.push((block.at, block.digest()));
+    }
+    let metadata = Some(Metadata::read(&Handle::Open(&file), &status)?.with_flags(&file)?.digest());
+    let preallocated = delta::preallocated(&file, &status, data_bytes)?;
+    Ok(Summary { size: status.size, hashes, metadata, preallocated })
+}
+
+/// Makes regular files and directories durable.
+pub(super) fn sync_each<'a>(folder: &DirHandle, paths: impl IntoIterator<Item = &'a Vec<u8>>) -> Result<()> {
+    let open = |path| Ok((mark::open(folder, path).at(|| folder.shown(path))?, path));
+    for paths in Vec::from_iter(paths).chunks(MANY_CHANGES) {
+        let files = paths.iter().map(|path| open(&path[..])).collect::<Result<Vec<_>>>()?;
+        // Start writeback of all files before waiting for any.
+        for (file, path) in &files {
+            sys::fs::extents::start_writeback(file.as_fd()).at(|| folder.shown(path))?;
+        }
+        files.iter().try_for_each(|(file, path)| file.sync_all().at(|| folder.shown(path)))?;
+    }
+    Ok(())
+}
+
+/// Opens a file even if flags protect it. [`Change::Close`] sets them again.
+pub(super) fn open_for_writing(folder: &DirHandle, path: &[u8]) -> io::Result<File> {
+    let open = || Ok(folder.open_beneath(path, OFlags::WRONLY | OFlags::NOCTTY, 0)?.into());
+    open().or_else(|error: io::Error| match error.kind() {
+        io::ErrorKind::PermissionDenied => flags::lift(&folder.file(path, false)?).and_then(|_| open()),
+        _ => Err(error),
+    })
 }
 
 /// Creates an empty entry that only root can use until it gets its metadata.

@@ -76,7 +76,7 @@ pub(super) fn hard_link(folder: &DirHandle, from: &[u8], to: &[u8]) -> io::Resul
     folder.overriding_flags(&[from, to], || Ok(rustix::fs::linkat(&source, old, &target, new, AtFlags::empty())?))
 }
 
-fn copy_with_flags(original: &File, folder: &DirHandle, path: &[u8]) -> io::Result<()> {
+pub(super) fn copy_with_flags(original: &File, folder: &DirHandle, path: &[u8]) -> io::Result<()> {
     flags::set_after(&copy(original, folder, path)?, flags::read(original)?, || Ok(()))
 }
 

@@ -1,6 +1,6 @@
 //! Files and file systems: [`inodes`], their metadata and [`flags`], [`extents`], [`leases`], disk images on a [`loop_device`],
 //! [`overlay`] mounts and their [`anonymous_device`], [`opens`] of a file, [`usage`], and changes as
-//! [`fanotify`] and [`tracepoints`] report them.
+//! [`fanotify`], [`named_events`] and [`tracepoints`] report them.
 
 pub mod anonymous_device;
 pub mod extents;
@@ -9,6 +9,7 @@ pub mod flags;
 pub mod inodes;
 pub mod leases;
 pub mod loop_device;
+pub mod named_events;
 pub mod opens;
 pub mod overlay;
 pub mod tracepoints;

@@ -39,6 +39,7 @@ use daemon_node::store::manifests::Records;
 use daemon_node::store::stored_definition::StoredDefinition;
 use daemon_node::task::boxed;
 use daemon_storage::files::job_root::JobRoot;
+use daemon_storage::transfer::idle_files;
 use daemon_storage::{attach, snapshot};
 use tokio::sync::mpsc;
 
@@ -217,7 +218,8 @@ pub async fn take_snapshot(node: &Arc<MigrationContext>, job: &LocalJob, files: 
     let (storage, root) = (job.storage(), JobRoot::of(job).await?);
     node.storage.checkpoint_pauses.announce(job.id(), &storage, &files).await?;
     let taken = attach::blocking(&node.storage, |node| snapshot::take(&node.volumes, storage, root, files)).await?;
-    *job.snapshot() = Some(taken);
+    let recorded = idle_files::describe(&node.storage, locate::local(&node.jobs, job.id())?).await?;
+    *job.snapshot() = Some(StorageSnapshot { recorded, ..taken });
     Ok(())
 }
 

@@ -144,7 +144,7 @@ async fn transfer(node: &Arc<MigrationContext>, item: &Item, target: &str) -> Re
         }
     }
     match &item.job {
-        Some(job) => relocate::between(node, job.id, &job.node, target).await,
+        Some(job) => relocate::between(&node.storage, job.id, &job.node, target).await,
         None => Ok(()),
     }
 }

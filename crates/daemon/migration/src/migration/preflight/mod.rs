@@ -51,10 +51,12 @@ use daemon_node::peer::protocol::{Admission, Arriving, MoveOffer};
 use daemon_node::peer::{PeerError, request};
 use daemon_node::task::boxed;
 use daemon_storage::attach;
+use daemon_storage::files::job_files::JobFiles;
 use daemon_storage::files::job_root::JobRoot;
 use daemon_storage::plan::Subject;
 use daemon_storage::transfer::send::FileTransfer;
 use volumes::Time;
+use volumes::transfer::Purpose;
 
 use super::context::MigrationContext;
 use super::links::relay;
@@ -288,6 +290,7 @@ impl Preflight<'_> {
         let Preflight { node, job, target, participants, .. } = self;
         let is_replaced =
             |file: &HeldFile| matches!(file.usage, Usage::Fifo | Usage::Socket | Usage::Append | Usage::Write);
+        let recorded = JobFiles::of_running(locate::local(&node.jobs, job.id())?, Purpose::Move).await?;
         let needs_files_closed = storage.volumes().next().is_some() || files.iter().any(is_replaced);
         let arriving = Arriving { job: Some(job.id()), needs_files_closed, ..Arriving::default() };
         let subject = Subject {
@@ -301,6 +304,9 @@ impl Preflight<'_> {
             Ok(transfer) => transfer,
             Err(obstacle) => return Ok(Err(obstacle)),
         };
+        if let Some(recorded) = recorded {
+            transfer.follow(recorded).await?;
+        }
         let (obstacles, disk_bytes, notes, plan) = transfer
             .with(|planner| (planner.plan(files), planner.disk_bytes(), planner.notes.clone(), planner.file_plan()))
             .await?;

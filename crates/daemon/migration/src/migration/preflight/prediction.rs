@@ -59,7 +59,7 @@ pub async fn dry_run_here(
     }
     let file_bytes = match departure {
         Some(departure) => {
-            departure.with(|planner| planner.file_plan().copied.first().map(|_| planner.estimated_bytes())).await?
+            departure.with(|planner| planner.copies_anything().then(|| planner.estimated_bytes())).await?
         }
         None => None,
     };

@@ -323,7 +323,7 @@ impl Migration<'_> {
         let is_committed = self.job.departure_state().borrow().is_committed;
         match &mut outcome {
             Ok(MigrationOutcome::Moved(summary)) => {
-                let sent = departure.with(|planner| planner.file_plan().copied.first().map(|_| planner.sent)).await;
+                let sent = departure.with(|planner| planner.copies_anything().then_some(planner.sent)).await;
                 add_files(summary, begun.elapsed(), sent.ok().flatten());
                 departure.commit().await;
             }

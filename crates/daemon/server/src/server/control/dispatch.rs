@@ -25,7 +25,7 @@ use daemon_migration::monitor::{cluster_events, cluster_history};
 use daemon_node::node::{Node, locate};
 use daemon_storage::containers::image_store;
 use daemon_storage::transfer::send;
-use daemon_storage::{archives, commands};
+use daemon_storage::{archives, commands, results};
 
 use super::{reply, streams};
 use crate::doctor::{cluster, single_points};
@@ -85,6 +85,7 @@ pub(super) async fn serve(
         CheckKernelTcp { node: name } => {
             search::check_kernel_tcp(&node.placement, name.as_ref().unwrap_or(&node.name)).await
         },
+        FetchFiles { job, started_on } => results::fetch(&node.storage, &job, started_on).await,
         CheckpointStorage { job } => checkpoints::snapshot_of(node, job).await,
         ReleaseCheckpoint { job } => checkpoints::release(&node.store, &node.job_cache, job).await,
 
