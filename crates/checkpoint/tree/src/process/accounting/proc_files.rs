@@ -28,6 +28,8 @@ use super::cgroup_times::{self, CpuStat};
 use super::proc_text;
 
 const DEVICE: &str = "/dev/fuse";
+/// The size that each file claims, as those in sysfs do. With 0, sendfile(2) would find the file empty without asking.
+const SIZE_BYTES: u32 = 16 << 10;
 const CAP_SYS_PTRACE: u64 = 1 << 19;
 
 /// Whether this machine can mount the file system.
@@ -121,7 +123,7 @@ impl Server {
         let perm = real.as_ref().map_or(0o444, |real| (real.mode() & 0o777) as u16);
         let time = real.and_then(|real| real.modified().ok()).unwrap_or(SystemTime::UNIX_EPOCH);
         let (atime, mtime, ctime, crtime) = (time, time, time, time);
-        let (size, blocks, nlink, rdev, blksize, flags) = (0, 0, 1, 0, 1024, 0);
+        let (size, blocks, nlink, rdev, blksize, flags) = (SIZE_BYTES.into(), 0, 1, 0, SIZE_BYTES, 0);
         Ok(FileAttr {
             ino,
             size,
@@ -237,9 +239,13 @@ impl Filesystem for Server {
         offset: u64,
         size: u32,
         _: OpenFlags,
-        _: Option<LockOwner>,
+        owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
+        // Only sendfile(2) and splice(2) read through the page cache, which names no owner. The real files refuse them too.
+        if owner.is_none() {
+            return reply.error(Errno::EINVAL);
+        }
         let mut open = lock(&self.open);
         let Some((file, text)) = open.get_mut(&handle.0) else { return reply.error(Errno::EBADF) };
         if offset == 0 || text.is_empty() {
