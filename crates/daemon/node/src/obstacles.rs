@@ -59,7 +59,7 @@ pub enum Reason {
         closed: Option<PathBuf>,
     },
     /// The target has another entry at a path that the job has used, or at `count` such paths.
-    ListedFile { path: PathBuf, usage: FileUse, conflict: Conflict, count: usize },
+    ListedFile { path: PathBuf, usage: FileUse, conflict: Box<Conflict>, count: usize },
     /// Another program of the source writes to a file that would be copied.
     Contended { path: PathBuf, user: Option<User> },
     /// The job's record of files is incomplete, for this reason.
@@ -215,10 +215,10 @@ impl Participants {
                     }
                 }
             }
-            Reason::ListedFile { path, usage, conflict: Conflict::ForeignData(_), count } => {
-                self.own_file(&path, usage, count)
-            }
-            Reason::ListedFile { path, conflict, .. } => self.conflict(&path, conflict),
+            Reason::ListedFile { path, usage, conflict, count } => match *conflict {
+                Conflict::ForeignData(_) => self.own_file(&path, usage, count),
+                conflict => self.conflict(&path, conflict),
+            },
             Reason::Contended { path, user } => {
                 let writer = user.map_or_else(
                     || format!("another program on node {source} has also written to it within the last hour"),

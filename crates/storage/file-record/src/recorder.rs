@@ -86,17 +86,16 @@ impl Recorder {
         let (watcher, group) =
             connected.map_err(|it| state.record.gap = Some(Gap::Unsupported(it.to_string()))).ok().unzip();
         let mounts = group.as_ref().map(|group| Mounts::watch(group, &view)).transpose()?.unwrap_or_default();
-        let is_watched = |path: &PathBuf| match mounts.unwatched(path) {
-            Some(point) => (state.record.add(point.as_os_str().as_bytes(), Access::UNWATCHED), false).1,
-            None => true,
-        };
         let mut used = vec![view.directory.clone(), PathBuf::from("/tmp")];
         used.extend(places::named_by(&view.arguments, &view.directory).iter().flat_map(|path| path.canonicalize()));
         used.retain(|path| !places::is_within(path, &view.excluded));
         used.retain(|path| {
             *path == view.directory || !places::is_system_file(path) || places::is_project_directory(path)
         });
-        used.retain(is_watched);
+        for point in used.extract_if(.., |path| mounts.unwatched(path).is_some()).filter_map(|it| mounts.unwatched(&it))
+        {
+            state.record.add(point.as_os_str().as_bytes(), Access::UNWATCHED);
+        }
 
         let shared = Arc::new(Shared {
             view,

@@ -101,7 +101,7 @@ fn is_placeholder(word: &str) -> bool {
 fn check(words: &[String], may_be_incomplete: bool) -> Result<(), String> {
     // These are dispatched before the parser runs.
     if may_be_incomplete
-        && matches!(words, [_, command] if ["init", "gateway", "relay", "guard"].contains(&command.as_str()))
+        && matches!(words, [_, command] if ["init", "gateway", "relay", "guard", "watcher"].contains(&command.as_str()))
     {
         return Ok(());
     }

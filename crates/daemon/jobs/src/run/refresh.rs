@@ -102,7 +102,17 @@ pub async fn before_upgrade(node: &Arc<JobContext>, job: &LocalJob, hold: bool) 
     if !hold && !job.storage().has_images() {
         failures.extend(job.shim().rebind().await.err());
     }
-    Ok(failures.into_iter().map(|error| error.message).collect())
+    // An operator may have updated the same path on this node instead.
+    let storage = job.storage();
+    let copied = storage.binds().map(|(_, bind)| bind).filter(|bind| bind.copy.is_some() && !bind.is_on(&node.name));
+    let origins =
+        copied.filter(|bind| provide::has_content(&node.storage, bind)).map(|Bind { path, node: origin, .. }| {
+            format!(
+                "the job gets {path} from node {origin}, and doesn't see the files at that path on node {}",
+                node.name
+            )
+        });
+    Ok(failures.into_iter().map(|error| error.message).chain(origins).collect())
 }
 
 /// The warnings about a run that has started without some of its origins.

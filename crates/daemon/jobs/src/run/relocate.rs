@@ -51,8 +51,10 @@ pub async fn between(node: &Arc<StorageContext>, id: JobId, from: &str, to: &str
         exit: job.ended().ok_or_else(|| locate::not_found(id.as_str()))?,
         last_exit: description.last_exit,
     };
-    let files = idle_files::send_with_job(node, &job, to).await?;
-    let received = ask(node, to, request::Receive(Box::new(offer))).await;
+    let (files, received) = match idle_files::send_with_job(node, &job, to).await {
+        Ok(files) => (files, ask(node, to, request::Receive(Box::new(offer))).await),
+        Err(error) => (None, Err(error)),
+    };
     drop(reservation);
     handle.wait(DECISION_TIMEOUT, |status| status.state.transit.is_none()).await;
     match (files, &received) {

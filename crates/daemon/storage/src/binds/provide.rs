@@ -119,7 +119,7 @@ async fn read_only(node: &Arc<StorageContext>, need: Need<'_>, bind: &Bind) -> R
 }
 
 /// Whether this node has the bind's path, and not just as a mount point.
-fn has_content(node: &StorageContext, bind: &Bind) -> bool {
+pub fn has_content(node: &StorageContext, bind: &Bind) -> bool {
     super::resolve(node, bind)
         .is_ok_and(|path| bind.is_file || std::fs::read_dir(path).is_ok_and(|mut it| it.next().is_some()))
 }

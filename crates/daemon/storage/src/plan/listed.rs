@@ -104,7 +104,7 @@ impl Planner {
                 true => FileUse::Written,
                 false => FileUse::Needed,
             };
-            self.reasons.push(Reason::ListedFile { path, usage, conflict, count });
+            self.reasons.push(Reason::ListedFile { path, usage, conflict: Box::new(conflict), count });
         }
         let copied = held.iter().filter(|file| list.held.contains(&*file.path) && self.transfer.is_listed(&file.path));
         self.plan.copied.extend(copied.map(|file| file.path.clone()));

@@ -1,19 +1,23 @@
 //! Sends a job's files outside its volumes without a live migration: with a job that doesn't run, for a restore, or to a user.
 
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::ffi::OsStr;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
-use api::{ApiError, ErrorKind, FileRecordPage, JobId, JobStorage, NodeAddress, Obstacle, RecordedFiles};
+use api::{
+    ApiError, ErrorKind, FileRecordPage, HeldFile, JobId, JobStorage, NodeAddress, Obstacle, RecordedFiles, Usage,
+};
 use daemon_node::node::locate;
 use daemon_node::node::registry::LocalJob;
 use daemon_node::obstacles::{self, Participants};
 use daemon_node::peer::protocol::Arriving;
 use daemon_node::peer::request;
 use daemon_node::task::boxed;
-use file_record::{Access, Gap, Page};
+use file_record::{Access, Gap, Page, places};
+use volumes::Time;
 use volumes::transfer::Purpose;
-use volumes::{Status, Storage, StorageError, Time};
 
 use super::send::FileTransfer;
 use crate::blocking;
@@ -22,7 +26,7 @@ use crate::files::job_files::{self, Command, JobFiles};
 use crate::plan::Subject;
 
 /// A checkpoint holds a record of at most this size, and the state of this many of its files.
-const RECORD_BYTES_MAX: usize = 16 << 20;
+const RECORD_BYTES_MAX: usize = 8 << 20;
 const SAMPLED_FILES: usize = 256;
 
 /// Sends the files of a job that doesn't run to the node that is to start it. The caller commits or aborts.
@@ -66,29 +70,47 @@ pub async fn send_results(node: &Arc<StorageContext>, id: JobId, to: &NodeAddres
     Ok(count)
 }
 
-/// Describes the files of a job that is paused for a checkpoint; `None` if it has no record.
+/// Describes the files of a job that is paused for a checkpoint, and holds these; `None` if it has no record.
 ///
 /// # Errors
 /// If its shim doesn't respond.
 #[boxed]
-pub async fn describe(node: &Arc<StorageContext>, job: Arc<LocalJob>) -> Result<Option<RecordedFiles>, ApiError> {
+pub async fn describe(
+    node: &Arc<StorageContext>,
+    job: Arc<LocalJob>,
+    held: Vec<HeldFile>,
+) -> Result<Option<RecordedFiles>, ApiError> {
+    let (spec, storage) = (job.spec(), job.storage());
     let Some(mut files) = JobFiles::of_running(job, Purpose::Copy).await? else { return Ok(None) };
     blocking(node, move |node| {
         let (mut record, mut written) = (Vec::new(), Vec::new());
-        let read = files.read(|page| {
+        let mut add = |page: Page| {
             let paths = page.entries.iter().filter(|(_, access)| access.contains(Access::WRITTEN));
-            let paths = paths.map(|(path, _)| Path::new(std::ffi::OsStr::from_bytes(path)));
-            written
-                .extend(paths.filter_map(|path| Some((regular_file(&node.volumes, path)?.modified, path.to_owned()))));
-            record.extend(page.encode());
+            let paths = paths.map(|(path, _)| Path::new(OsStr::from_bytes(path)));
+            written.extend(paths.filter_map(|path| Some((modified_ms(path)?, path.to_owned()))));
+            record.extend(Page { relinked: Vec::new(), ..page }.encode());
+        };
+        files
+            .read(&mut add)
+            .map_err(|error| job_files::local_error(Path::new("the record of the job's files"), error))?;
+        let named = places::named_by(&spec.argv, Path::new(&spec.cwd)).into_iter().flat_map(|path| path.canonicalize());
+        let used = held
+            .into_iter()
+            .filter(|file| file.usage != Usage::Parent)
+            .map(|file| (file.path.to_path_buf(), file.usage > Usage::Read));
+        let used = used.chain(named.map(|path| (path, false))).filter(|(path, is_written)| {
+            let is_needed = !places::is_system_file(path) || path.is_dir() && places::is_project_directory(path);
+            (*is_written || is_needed) && storage.mounts.iter().all(|mount| !path.starts_with(&mount.target))
         });
-        read.map_err(|error| job_files::local_error(Path::new("the record of the job's files"), error))?;
+        let entry = |(path, is_written): (PathBuf, bool)| {
+            (path.into_os_string().into_vec().into(), if is_written { Access::WRITTEN } else { Access::READ })
+        };
+        add(Page { entries: used.map(entry).collect(), ..Page::default() });
         if record.len() > RECORD_BYTES_MAX {
             record = Page { gap: Some(Gap::Lost), ..Page::default() }.encode();
         }
         written.sort_unstable_by(|one, other| other.cmp(one));
-        let samples =
-            written.into_iter().take(SAMPLED_FILES).map(|(time, path)| (path.into(), time.unix_ms())).collect();
+        let samples = written.into_iter().take(SAMPLED_FILES).map(|(time, path)| (path.into(), time)).collect();
         Ok(Some(RecordedFiles { node: node.name.clone(), record: FileRecordPage(record), samples }))
     })
     .await
@@ -105,37 +127,39 @@ pub async fn fetch_for_restore(
     storage: &JobStorage,
     files: RecordedFiles,
 ) -> Result<(), ApiError> {
-    let RecordedFiles { node: origin, record, samples } = files;
-    let request = request::SendRecorded { id, storage: storage.clone(), record: record.clone(), to: node.address() };
-    let fetched = async {
-        Ok::<_, ApiError>(node.peers.request_without_timeout(node.members.find(&origin).await?.peer, request).await?)
-    };
-    let failure = if origin == node.name { None } else { fetched.await.err() };
-    if let Some(error) = failure.as_ref().filter(|error| error.kind == ErrorKind::Conflict) {
-        return Err(error.clone());
+    let (RecordedFiles { node: origin, record, samples }, own) = (files, &node.name);
+    let conflict = |message: String, hint: String| Err(ApiError::new(ErrorKind::Conflict, message).hint(hint));
+    let mut failure = None;
+    if origin != *own {
+        if !storage.ship && Page::decode_all(&record.0).iter().any(|page| page.gap.is_some()) {
+            let message =
+                format!("the checkpoint doesn't list all files that the job has written, so node {own} can't get them");
+            return conflict(message, format!("restore the job on node {origin}"));
+        }
+        let request =
+            request::SendRecorded { id, storage: storage.clone(), record: record.clone(), to: node.address() };
+        failure = match node.members.get(&origin) {
+            None => Some("it has left the cluster".to_owned()),
+            Some(member) => {
+                match node.peers.request_without_timeout(member.peer, request).await.map_err(ApiError::from) {
+                    Err(error) if error.kind != ErrorKind::Conflict => Some(error.message),
+                    sent => return sent,
+                }
+            }
+        };
     }
-    let is_sent = origin != node.name && failure.is_none();
     let lacking = blocking(node, move |node| {
-        if !is_sent {
-            node.volumes.set_own_file(id.as_str(), file_record::EXTENSION, &record.0)?;
-        }
-        let is_older =
-            |path: &Path, ms| regular_file(&node.volumes, path).is_none_or(|it| it.modified < Time::from_unix_ms(ms));
-        Ok(samples.into_iter().find(|(path, ms)| is_older(path, *ms)).map(|(path, _)| path))
+        node.volumes.set_own_file(id.as_str(), file_record::EXTENSION, &record.0)?;
+        Ok(samples.into_iter().find(|(path, ms)| modified_ms(path).is_none_or(|now| now < *ms)))
     });
-    match lacking.await?.zip(failure) {
-        None => Ok(()),
-        Some((path, error)) => {
-            let (path, own) = (path.display(), &node.name);
-            let message = format!(
-                "node {own} lacks {path}, which the job has written, and node {origin} can't send it: {}",
-                error.message
-            );
-            Err(ApiError::new(ErrorKind::Conflict, message).hint(format!(
-                "start node {origin}, or copy the job's files to node {own} with their modification times"
-            )))
-        }
-    }
+    let Some(((path, _), cause)) = lacking.await?.zip(failure) else { return Ok(()) };
+    conflict(
+        format!(
+            "node {own} lacks {}, which the job has written, and node {origin} can't send it: {cause}",
+            path.display()
+        ),
+        format!("start node {origin}, or copy the job's files to node {own} with their modification times"),
+    )
 }
 
 /// The other side of [`fetch_for_restore`].
@@ -165,8 +189,7 @@ async fn send(
     };
     // The volumes move separately.
     files.excluded.extend(storage.mounts.iter().map(|mount| mount.target.clone().into()));
-    let mut own = JobStorage::default();
-    own.ship = storage.ship;
+    let own = JobStorage { ship: storage.ship, ..JobStorage::default() };
     let transfer =
         FileTransfer::connect(node, target, Arriving::default(), subject, own).await?.map_err(|it| refused(&[it]))?;
     let is_running = files.is_running();
@@ -185,7 +208,8 @@ async fn send(
     Err(refused(&found))
 }
 
-fn regular_file(node: &Storage, path: &Path) -> Option<Status> {
-    let found: Result<_, StorageError> = node.look_up(path);
-    found.ok()?.status.filter(|status| status.kind == volumes::FileKind::Regular)
+/// The mtime of a regular file.
+fn modified_ms(path: &Path) -> Option<u64> {
+    let modified = path.symlink_metadata().ok().filter(|it| it.is_file())?.modified().ok()?;
+    u64::try_from(modified.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).ok()
 }

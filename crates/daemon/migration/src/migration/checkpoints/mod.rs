@@ -217,8 +217,8 @@ async fn prepare_files(
 pub async fn take_snapshot(node: &Arc<MigrationContext>, job: &LocalJob, files: Vec<HeldFile>) -> Result<(), ApiError> {
     let (storage, root) = (job.storage(), JobRoot::of(job).await?);
     node.storage.checkpoint_pauses.announce(job.id(), &storage, &files).await?;
+    let recorded = idle_files::describe(&node.storage, locate::local(&node.jobs, job.id())?, files.clone()).await?;
     let taken = attach::blocking(&node.storage, |node| snapshot::take(&node.volumes, storage, root, files)).await?;
-    let recorded = idle_files::describe(&node.storage, locate::local(&node.jobs, job.id())?).await?;
     *job.snapshot() = Some(StorageSnapshot { recorded, ..taken });
     Ok(())
 }

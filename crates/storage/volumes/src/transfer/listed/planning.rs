@@ -62,7 +62,11 @@ impl Listed {
         let mut refusals = Vec::new();
         // The target's files that are removed are known by the versions beneath renamed directories.
         let renamed = self.unplanned.keys().filter(|key| self.entries[*key].claim.contains(Claim::RENAMED));
-        Vec::from_iter(renamed.cloned()).iter().try_for_each(|key| self.add_renamed_versions(key))?;
+        for key in Vec::from_iter(renamed.cloned()) {
+            if !self.place(transfer, &key)?.is_shared {
+                self.add_renamed_versions(&key)?;
+            }
+        }
         while !self.unplanned.is_empty() {
             transfer.connection.pace(0)?;
             let mut cases = Vec::new();
