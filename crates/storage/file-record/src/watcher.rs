@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use sys::fs::named_events::{Event, Group, Happened};
-use sys::process::whereabouts::Whereabouts;
+use sys::whereabouts::Whereabouts;
 
 /// The subcommand with which the process is started. The program must dispatch it to [`main`].
 pub const COMMAND: &str = "watcher";

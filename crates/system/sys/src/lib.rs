@@ -10,6 +10,7 @@
 //! | [`proc`], `mountinfo` | parsers for /proc |
 //! | [`process`] | starting processes, signals, scheduling, credentials, seccomp |
 //! | [`syscall_counter`] | counting the system calls of other processes with eBPF |
+//! | [`whereabouts`] | finding the mount namespace of a process, even after it has exited |
 //! | [`memory`] | mappings, dirty page tracking, memfds, zero-copy sends |
 //! | [`ptrace`] | stopping threads and accessing their state |
 //! | [`inject`] | injecting system calls into a stopped thread |
@@ -36,6 +37,7 @@ pub mod process;
 pub mod ptrace;
 pub mod socket;
 pub mod syscall_counter;
+pub mod whereabouts;
 
 mod btf;
 mod errno;

@@ -8,7 +8,6 @@ pub mod identity;
 pub mod keyrings;
 pub mod seccomp;
 pub mod usage_routine;
-pub mod whereabouts;
 
 mod kill_timer;
 mod pid_translation;
