@@ -1,6 +1,7 @@
 //! The files that a job writes and needs outside its volumes follow it without an option.
 
-use std::process::Command;
+use std::io::Read;
+use std::process::{Command, Stdio};
 
 use lab::Disks;
 use tests::cli::{assert_says, expect, migd, migd_on};
@@ -155,13 +156,13 @@ fn files_follow_a_stopped_job_and_a_checkpoint(fixture: &Fixture) {
 fn results_come_back(fixture: &Fixture) {
     fixture.sh("A", "mkdir /srv/calc");
     let script = "echo 1 >rows; echo ready; until [ -e go ]; do sleep 0.1; done; echo 2 >>rows";
-    let mut run =
-        fixture.migd("A", &["run", "--name", "job", "-w", "/srv/calc", "--", "sh", "-c", script]).spawn().unwrap();
-    fixture.wait_until("the job's first row", || fixture.try_sh("A", "test -s /srv/calc/rows").status.success());
+    let arguments = ["run", "--name", "job", "-w", "/srv/calc", "--", "sh", "-c", script];
+    let mut run = fixture.migd("A", &arguments).stdout(Stdio::piped()).spawn().unwrap();
+    run.stdout.as_mut().unwrap().read_exact(&mut [0; "ready\n".len()]).unwrap();
     migd(fixture, "move job B", 0);
     expect(fixture, "A", &["exec", "job", "sh", "-c", "echo 0 >early"], 0);
     assert_says(&migd_on(fixture, "A", "fetch job", 0), &["of job job from node B"]);
-    migd(fixture, "exec job touch go", 0);
+    fixture.sh("B", "touch /srv/calc/go");
     assert!(run.wait().unwrap().success());
     assert_eq!(fixture.sh("A", "cd /srv/calc; cat early rows"), "0\n1\n2\n");
 }

@@ -276,6 +276,7 @@ fn plain_file(file: &OpenFile) -> OpenFile {
     file.flags &= !sys::libc::O_LARGEFILE & !0o100_000;
     match &mut file.kind {
         Kind::External(ExternalKey::Socket(key)) => *key = 0,
+        Kind::Socket(socket) => socket.group.iter_mut().for_each(|member| member.inode = 0),
         Kind::Timer(timer) => (timer.left_ns, timer.read_at_ns) = (0, None),
         Kind::Epoll { watches } => watches.sort_by_key(|watch| (watch.number, watch.file)),
         _ => {}
