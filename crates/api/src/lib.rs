@@ -92,8 +92,8 @@ pub use migration::limits::{MigrationLimits, RequestedLimits};
 pub use migration::locks::{LockExposure, LockMode, LockedFile};
 pub use migration::summary::{MigrationSummary, MovePhase, PostCopySummary};
 pub use migration::{
-    Channel, Checker, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions, MigrationOutcome,
-    Obstacle, Survey, Usage, are_transient,
+    Channel, Checker, Database, FilePath, FilePlan, HeldFile, MigrationCheck, MigrationEvent, MigrationOptions,
+    MigrationOutcome, Obstacle, Survey, Usage, are_transient,
 };
 pub use net::host_names::{ExtraHost, HostName};
 pub use net::net_threads::{NetThreadStatus, NetThreads};

@@ -10,54 +10,53 @@ use tests::wait::wait_until;
 use tests::{Fixture, Setup};
 
 const REFUSED: i32 = 3;
-const CONNECT: &str = "connect = lambda: sqlite3.connect('/srv/data/db', isolation_level=None); db = connect()";
 const LOCK: &str = "lock = open('/srv/data/write.lock', 'w'); fcntl.lockf(lock, fcntl.LOCK_EX)";
+const INDEX: &str = "index = open('/srv/data/dovecot.index', 'a+')";
 
 #[test]
-fn sqlite_keeps_all_commits_if_the_remedies_are_followed() {
-    let (fixture, stat) = (Fixture::new(), "exec app stat -c %d,%i,%w /srv/data/db");
+fn a_mail_index_keeps_its_identity_if_the_remedies_are_followed() {
+    let (fixture, stat) = (Fixture::new(), "exec app stat -c %d,%i,%w /srv/data/dovecot.index");
     let file = fixture.path("app.job");
     let mut job = Python::start(&fixture, "A", "app", &["-v", "/srv/data"]);
-    job.run(&format!("{CONNECT}; db.executescript('pragma journal_mode=wal; create table t as select 1')"));
+    job.run(&format!("{INDEX}; print('mail', file=index, flush=True)"));
     for command in ["move app B", "move app B --dry-run", "drain A"] {
-        assert_says(&migd(&fixture, command, REFUSED), &["SQLite database", "migd volume convert app /srv/data;"]);
+        assert_says(&migd(&fixture, command, REFUSED), &["mail index", "migd volume convert app /srv/data;"]);
     }
     migd(&fixture, &format!("checkpoint app -o {file}"), 0);
-    assert_says(&expect(&fixture, "B", &["restore", &file], REFUSED), &["number of /srv/data/db"]);
+    assert_says(&expect(&fixture, "B", &["restore", &file], REFUSED), &["number of /srv/data/dovecot.index"]);
     migd(&fixture, &format!("restore {file}"), 0);
 
     assert_says(&expect(&fixture, "B", &["volume", "convert", "app", "/srv/data"], 0), &["app-data", "old files"]);
     let mut job = Python::connect(&fixture, "A", "app");
-    job.run(&format!("{CONNECT}; db.execute('insert into t values (1)')"));
+    job.run(INDEX);
     let before = migd(&fixture, stat, 0);
     assert_says(&migd(&fixture, "move app B", REFUSED), &["on the same kernel", "migd checkpoint app"]);
     migd(&fixture, &format!("checkpoint app -o {file}"), 0);
     expect(&fixture, "B", &["restore", &file], 0);
     assert_eq!(migd(&fixture, stat, 0), before);
-    job.run("for other in connect(), db: other.execute('insert into t values (1)'); other.close()");
-    assert_eq!(job.run("connect().execute('select count(*) from t').fetchone()"), "(4,)");
-    fixture.sh("A", "test -s /srv/data/db");
+    assert_eq!(job.run("index.seek(0); index.read()"), "mail\n");
+    fixture.sh("A", "test -s /srv/data/dovecot.index");
 }
 
 #[test]
-fn a_database_in_memory_prevents_a_checkpoint() {
+fn a_mail_index_in_memory_prevents_a_checkpoint() {
     let fixture = Fixture::new();
     let (mut job, file) = (Python::start(&fixture, "A", "app", &["--tmpfs", "/srv/data"]), fixture.path("app.job"));
-    job.run(&format!("{CONNECT}; db.execute('create table t (n)')"));
+    job.run(INDEX);
     let checkpoint = ["checkpoint", "app", "-o", &file];
-    assert_says(&expect(&fixture, "B", &checkpoint, REFUSED), &["SQLite database /srv/data/db", "tmpfs"]);
+    assert_says(&expect(&fixture, "B", &checkpoint, REFUSED), &["mail index /srv/data/dovecot.index", "tmpfs"]);
     expect(&fixture, "B", &[&checkpoint[..], &["--ignore-file-identity"]].concat(), 0);
-    assert_says(&migd(&fixture, &format!("restore {file}"), REFUSED), &["number of /srv/data/db"]);
+    assert_says(&migd(&fixture, &format!("restore {file}"), REFUSED), &["number of /srv/data/dovecot.index"]);
     migd(&fixture, &format!("restore {file} --ignore-file-identity"), 0);
-    job.run("db.execute('insert into t values (1)')");
+    job.run("index.write('mail')");
 }
 
 /// Another program attaches the volume's loop device whenever it is free, for a moment.
 #[test]
-fn a_restored_database_never_gets_another_device() {
+fn a_restored_mail_index_never_gets_another_device() {
     let fixture = Fixture::new();
     let (mut job, file) = (Python::start(&fixture, "A", "app", &["-v", "data:/srv/data"]), fixture.path("app.job"));
-    job.run(&format!("{CONNECT}; db.execute('create table t (n)')"));
+    job.run(INDEX);
     let device = "os.minor(os.stat('/srv/data').st_dev)";
     let (number, other) = (job.run(device).parse().unwrap(), tempfile::tempfile().unwrap());
     other.set_len(1 << 20).unwrap();
@@ -84,7 +83,7 @@ fn only_signs_of_dependence_are_refused() {
     for (open, words) in [
         (LOCK, "birth time of the lock file"),
         ("lock = open('/srv/data/dovecot.index.log', 'a+')", "inode number of the mail index"),
-        ("lock = sqlite3.connect('/srv/memory/x'); lock.execute('create table t (n)')", "device number of the SQLite"),
+        ("lock = open('/srv/memory/dovecot.index', 'a+')", "device number of the mail index"),
     ] {
         job.run(open);
         assert_says(&migd(&fixture, "move app B", REFUSED), &[words]);
@@ -98,16 +97,16 @@ fn only_signs_of_dependence_are_refused() {
 }
 
 #[test]
-fn a_database_that_is_opened_during_the_migration_stops_it() {
+fn a_mail_index_that_is_opened_during_the_migration_stops_it() {
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "app", &["-v", "/srv/data"]);
-    job.run(&format!("{CONNECT}; db.execute('create table t (n)'); db.close(); memory = os.urandom(20 << 20)"));
+    job.run(&format!("{INDEX}; index.close(); memory = os.urandom(20 << 20)"));
     let mut moving = fixture.migd("A", &["move", "app", "B", "--bandwidth", "8m"]);
     let moving = moving.stderr(std::process::Stdio::piped()).spawn().unwrap();
     wait_until("the target receives memory", || !fixture.shims("B").is_empty());
-    job.run("db = connect()");
-    assert_says(&tests::fixture::text(&moving.wait_with_output().unwrap().stderr), &["SQLite database"]);
-    job.run("db.execute('insert into t values (1)')");
+    job.run(INDEX);
+    assert_says(&tests::fixture::text(&moving.wait_with_output().unwrap().stderr), &["mail index"]);
+    job.run("index.write('mail')");
 }
 
 #[test]

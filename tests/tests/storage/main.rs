@@ -10,6 +10,7 @@ mod kept_writes;
 mod node_files;
 mod open_files;
 mod own_files;
+mod sqlite;
 mod standby;
 mod standby_integrity;
 mod volume_safety;

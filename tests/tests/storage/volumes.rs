@@ -167,7 +167,7 @@ fn a_managed_volume_keeps_inode_numbers_and_directory_order() {
         ));
         let before = job.run(listing);
         job.run("reader = os.scandir(); read = [next(reader).name for _ in range(1500)]");
-        expect(&fixture, "A", &["move", "db", target, "--ignore-file-identity"], 0);
+        expect(&fixture, "A", &["move", "db", target], 0);
         assert_eq!(job.run(listing), before);
         assert_eq!(job.run("read + [entry.name for entry in reader] == os.listdir()"), "True");
         job.run("db.execute('insert into t values (1)')");

@@ -318,6 +318,13 @@ pub struct StorageSnapshot {
     pub recorded: Option<RecordedFiles>,
 }
 
+impl StorageSnapshot {
+    /// The identities that the files must really have.
+    pub fn needed_identities(&self) -> impl Iterator<Item = &FileIdentity> {
+        self.identities.iter().filter(|identity| !identity.is_kept)
+    }
+}
+
 /// A job's record of files at a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedFiles {
@@ -363,12 +370,15 @@ pub struct FileIdentity {
     pub inode: Option<u64>,
     /// The birth time in milliseconds since the Unix epoch.
     pub born_ms: Option<u64>,
+    /// Whether the checkpoint lets the job's processes see these numbers on any node. Release 0.5 ignores that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_kept: bool,
 }
 
 impl FileIdentity {
     /// A file of whose identity no part matters yet.
     pub fn new(mount: Option<usize>, path: PathBuf) -> Self {
-        Self { mount, path: path.into(), device: None, inode: None, born_ms: None }
+        Self { mount, path: path.into(), device: None, inode: None, born_ms: None, is_kept: false }
     }
 }
 

@@ -404,10 +404,22 @@ pub struct FilePlan {
     /// Whether files that are open for writing must be settled even in the covered directories.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub checks_identity: bool,
+    /// The files that are or may become SQLite databases. The job must go on seeing their numbers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub databases: Vec<Database>,
     /// The component that checks the files outside the covered directories.
     pub checker: Checker,
     /// See [`crate::JobStorage::close_sockets`].
     pub close_sockets: Vec<String>,
+}
+
+/// See [`FilePlan::databases`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Database {
+    /// Its device and inode number on the source.
+    pub number: (u64, u64),
+    /// Whether the migration must fail if a process can't go on seeing them.
+    pub is_required: bool,
 }
 
 /// The component that checks that the target has a job's files.

@@ -72,6 +72,8 @@ pub enum Reason {
     FileMissing(PathBuf),
     /// The job reads a file that differs at the target.
     FileDiffers(PathBuf),
+    /// As [`Reason::ListedFile`] for a file that the job needs, in a restore.
+    FileNeeded(PathBuf),
     /// The job uses a directory whose entry `path` is missing or differs at the target.
     DirectoryDiffers {
         directory: PathBuf,
@@ -203,7 +205,7 @@ impl Participants {
                     None => lasting(
                         "file_not_shared",
                         message,
-                        format!("{remedy}; or add --ship to copy only its open files"),
+                        format!("{remedy}; or copy only its open files: {}", migrate("--ship")),
                     ),
                     Some(closed) => {
                         let part = format!(
@@ -266,6 +268,11 @@ impl Participants {
                     "use a node that has the same file, or start the job again there: migd stop {job} && migd start {job} --on {target}"
                 ),
             ),
+            Reason::FileNeeded(path) => lasting(
+                "file_differs",
+                format!("the job needs {}, and node {target} has another file of its own there", path.display()),
+                format!("give node {target} the file of node {source}, or use another node"),
+            ),
             Reason::DirectoryDiffers { directory, path } => lasting(
                 "directory_differs",
                 format!(
@@ -274,8 +281,7 @@ impl Participants {
                     path.display()
                 ),
                 format!(
-                    "give node {target} the same files, or make the directory a volume of the job: {}",
-                    volume(&directory)
+                    "use a node that has the same files, or start the job again there: migd stop {job} && migd start {job} --on {target}"
                 ),
             ),
             Reason::HalfReadDirectory(path) => {

@@ -20,6 +20,11 @@ pub fn is_supported(version: &str) -> bool {
     major_and_minor(version) >= major_and_minor(PREVIOUS)
 }
 
+/// Whether this version is later than [`PREVIOUS`].
+pub fn is_current(version: &str) -> bool {
+    major_and_minor(version) > major_and_minor(PREVIOUS)
+}
+
 fn major_and_minor(version: &str) -> Option<(u32, u32)> {
     let mut numbers = version.split('.').map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))

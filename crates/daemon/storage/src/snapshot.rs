@@ -32,11 +32,14 @@ pub fn sync(node: &Storage, storage: &JobStorage) -> Result<()> {
     storage.mounts.iter().try_for_each(|mount| open(node, mount)?.map_or(Ok(()), |root| root.sync()))
 }
 
-/// Describes a file in a running job's memory whose identity it depends on. Any restore gives it another.
+/// Describes a file in a running job's memory whose identity it depends on. Any restore gives it another,
+/// which only a database can hide.
 pub fn unrestorable(storage: &JobStorage, root: Option<JobRoot>) -> Option<String> {
     let root = root.filter(|_| !storage.ignore_file_identity)?;
     let found = dependents::find_in_memory(&root, &storage.mounts, &mut LockTables::default());
-    let Dependent { file, sign, .. } = found.into_iter().find(|it| it.sign.minor_risk().is_none())?;
+    let kept = dependents::keepable(&root, &found);
+    let is_lost = |it: &Dependent| it.sign.minor_risk().is_none() && it.database().is_none_or(|it| !kept.contains(&it));
+    let Dependent { file, sign, .. } = found.into_iter().find(is_lost)?;
     Some(format!("{} {}", sign.describe(), file.path.display()))
 }
 
@@ -62,12 +65,13 @@ pub fn take(
         let mut tables = LockTables::default();
         let in_memory = dependents::find_in_memory(&root, &storage.mounts, &mut tables);
         // A checkpoint's pause is long anyway, so the leases are listed.
-        let found = dependents::find(&root, &storage.mounts, &files, &mut tables, false).dependents.into_iter();
-        snapshot.identities = found
-            .chain(in_memory)
-            .filter(|it| it.sign.minor_risk().is_none() && it.sign != Sign::ImageFile)
-            .map(|it| it.identity)
-            .collect();
+        let mut found = dependents::find(&root, &storage.mounts, &files, &mut tables, false).dependents;
+        found.extend(in_memory);
+        found.retain(|it| it.sign.minor_risk().is_none() && it.sign != Sign::ImageFile);
+        let kept = dependents::keepable(&root, &found);
+        let identity =
+            |it: Dependent| FileIdentity { is_kept: it.database().is_some_and(|it| kept.contains(&it)), ..it.identity };
+        snapshot.identities = found.into_iter().map(identity).collect();
     }
     files.retain(|file| {
         !storage.mounts.iter().any(|it| it.source != Source::Tmpfs && file.path.starts_with(&it.target))
@@ -112,7 +116,7 @@ pub(crate) fn check(node: &Storage, name: &str, snapshot: &StorageSnapshot) -> s
             return Err(changed(within(Path::new(&bind.path), inner).display().to_string()));
         }
     }
-    for wanted in &snapshot.identities {
+    for wanted in snapshot.needed_identities() {
         let mount = wanted.mount.and_then(|index| snapshot.storage.mounts.get(index));
         if let Some(part) = lost_part(node, mount, wanted).map_err(ApiError::internal)? {
             let path = Path::new(mount.map_or("", |mount| &mount.target)).join(&*wanted.path);

@@ -5,15 +5,17 @@
 //! declared complete only after the daemon has confirmed that round, and every file that the job opened after the plan
 //! was made.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use api::{
-    ApiError, Checker, ErrorKind, FilePlan, HeldFile, JobFile, JobId, Obstacle, Request, Survey, Usage, request,
+    ApiError, Checker, Database, ErrorKind, FilePlan, HeldFile, JobFile, JobId, Obstacle, Request, Survey, Usage,
+    request,
 };
+use checkpoint::process::file_numbers::Need;
 use checkpoint::{Source, TreeImage};
 use file_record::{Cursor, Recorder};
 use handoff::message::{Message, SectionKind};
@@ -189,6 +191,21 @@ impl Files {
         };
         files.retain(|file| !is_compared(file) && !settled.contains(file) && !is_covered(file));
         Ok((self.plan.checker == Checker::Restore || !files.is_empty()).then_some(files))
+    }
+
+    /// Adds the numbers of the job's databases to its image. Any `late` file may be one, and in a checkpoint any file.
+    ///
+    /// # Errors
+    /// As [`Source::keep_file_numbers`].
+    pub fn keep_numbers(&self, tree: &Source, image: &mut TreeImage, late: &[HeldFile]) -> checkpoint::Result<()> {
+        if self.plan.checker == Checker::Restore {
+            return tree.keep_file_numbers(image, &|_| Some(Need::Wanted));
+        }
+        let late = late.iter().filter(|file| matches!(file.usage, Usage::Read | Usage::Write));
+        let late = late.filter_map(|file| Some((tree.number_of(&file.path)?, Need::Wanted)));
+        let need = |it: &Database| (it.number, if it.is_required { Need::Required } else { Need::Wanted });
+        let needs = HashMap::<_, _>::from_iter(late.chain(self.plan.databases.iter().map(need)));
+        if needs.is_empty() { Ok(()) } else { tree.keep_file_numbers(image, &|number| needs.get(&number).copied()) }
     }
 
     /// Waits until the target has all files, including the `late` ones.

@@ -60,7 +60,7 @@ pub struct RestoreArgs {
     #[command(flatten)]
     pub stale: StaleArgs,
     /// Restore even if a file that the job recognizes by its inode number, device number or birth time has another.
-    /// This can corrupt SQLite databases
+    /// This can corrupt its data
     #[arg(long, help_heading = crate::cli::shared::storage::HEADING)]
     pub ignore_file_identity: bool,
     /// Print the result as JSON

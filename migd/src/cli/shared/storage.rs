@@ -76,7 +76,7 @@ pub struct MigrationArgs {
     #[arg(long, value_name = "SOCKET", help_heading = HEADING)]
     close_socket: Vec<String>,
     /// Migrate even if a file that the job recognizes by its inode number, device number or birth time gets another.
-    /// This can corrupt SQLite databases. Only with `migd run` does it apply to later migrations
+    /// This can corrupt its data. Only with `migd run` does it apply to later migrations
     #[arg(long, help_heading = HEADING)]
     ignore_file_identity: bool,
     /// Allow migrations to release the job's exclusive locks on shared storage for a moment, even if another program

@@ -203,9 +203,8 @@ fn durable_redis() -> Server {
     Server::script("db", 6379, script).options("-v /srv/redis").writer(Redis::open)
 }
 
-/// In a lab a managed volume changes its device number, which SQLite tolerates with a single connection.
 fn sqlite(journal_mode: &str) -> Server {
-    store(journal_mode).options("-v store:/srv/store --ignore-file-identity")
+    store(journal_mode).options("-v store:/srv/store")
 }
 
 fn store(kind: &str) -> Server {

@@ -39,6 +39,7 @@
 
 pub mod accounts;
 pub mod descriptors;
+pub mod file_numbers;
 pub mod layout;
 pub mod namespaces;
 mod stored;
@@ -97,6 +98,9 @@ pub struct TreeImage {
     pub processes: Vec<ProcessImage>,
     /// Open files.
     pub descriptors: TreeDescriptors,
+    /// The files that must seem to keep their numbers. The daemons don't rely on this with a reader that skips it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub file_numbers: Vec<file_numbers::KeptNumbers>,
     /// System V IPC.
     pub system_v: SystemV,
     /// The files in `/dev/shm`.
@@ -539,6 +543,10 @@ impl ThreadImage {
     pub fn instruction(&self) -> Option<u64> {
         let registers: [u64; 27] = self.registers.as_slice().try_into().ok()?;
         Some(Registers(registers).get(Register::Rip))
+    }
+
+    pub fn set_instruction(&mut self, address: u64) {
+        self.registers.get_mut(Register::Rip as usize).into_iter().for_each(|register| *register = address);
     }
 }
 

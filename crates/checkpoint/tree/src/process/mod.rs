@@ -12,16 +12,20 @@
 //! | `early_threads` | creates threads on the target during pre-copy |
 //! | `restore` | restores a process into its stub |
 //! | [`accounting`] | keeps the start times and the resource usage |
+//! | [`file_numbers`] | keeps the inode numbers of SQLite databases |
+//! | `c_library` | finds the system calls that these two redirect |
 //! | `exited` | recreates file descriptors that refer to exited processes |
 //! | [`state`] | kinds of kernel state that need special handling |
 //! | `terminals` | recreates terminals, including controlling ones |
 //! | `unshared` | UTS, IPC, cgroup and network namespaces |
 
 pub mod accounting;
+pub(crate) mod c_library;
 pub(crate) mod dump;
 pub(crate) mod early_filter;
 pub(crate) mod early_threads;
 pub(crate) mod exited;
+pub mod file_numbers;
 pub(crate) mod fork_order;
 pub(crate) mod lineage;
 pub(crate) mod parent_threads;

@@ -274,6 +274,7 @@ impl Source {
             layout: Layout::default(),
             processes: images,
             descriptors,
+            file_numbers: Vec::new(),
             system_v,
             shm,
             filters,

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use checkpoint_descriptors::held_paths::Scope;
@@ -15,7 +16,7 @@ use checkpoint_model::image::layout::MappedFile;
 use checkpoint_model::job::{INIT, TrackedProcess};
 use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::{Cause, UnsupportedMemory};
-use checkpoint_sandbox::files::hard_links::LinkFinder;
+use checkpoint_sandbox::files::hard_links::{LinkFinder, below_root};
 use checkpoint_sandbox::files::node_paths::NodePaths;
 use checkpoint_sandbox::files::requirements;
 use serde_bytes::ByteBuf;
@@ -24,6 +25,7 @@ use sys::Pid;
 use super::Source;
 use crate::files::inventory::{self, Inventory};
 use crate::preflight::offer::{Offer, Settled};
+use crate::process::file_numbers::{self, FileNumber, Need};
 
 type IsSettled = Box<dyn Fn(&Path) -> bool + Send>;
 
@@ -96,6 +98,27 @@ impl Source {
         let frozen = self.frozen.iter().map(|held| &held.frozen);
         let pids: Vec<_> = frozen.map(|own| Process { process: own.process, pid: own.pid }).collect();
         self.with_node_paths(|node| inventory::of_image(self.inside.init, &pids, image, node, &self.files.identified))
+    }
+
+    /// Makes the restored processes see the present device and inode numbers of their SQLite databases, for the files
+    /// that have a `need`.
+    ///
+    /// # Errors
+    /// See [`Need::Required`].
+    pub fn keep_file_numbers(&self, image: &mut TreeImage, need: &dyn Fn(FileNumber) -> Option<Need>) -> Result<()> {
+        for held in &self.frozen {
+            image.file_numbers.extend(file_numbers::dump(
+                (held.frozen.process, held.frozen.pid),
+                &image.descriptors,
+                need,
+            )?);
+        }
+        Ok(())
+    }
+
+    /// The numbers of the file at a path of the job.
+    pub fn number_of(&self, path: &Path) -> Option<FileNumber> {
+        below_root(self.inside.init, path).metadata().ok().map(|file| (file.dev(), file.ino()))
     }
 
     /// Calls `look` with the job's mounts, which the offer has usually cached.

@@ -54,7 +54,7 @@ use crate::process::restore::{self, alive};
 use crate::process::state::semaphore_undo;
 use crate::process::stubs::Stubs;
 use crate::process::terminals::Terminals;
-use crate::process::{early_threads, exited, unshared};
+use crate::process::{early_threads, exited, file_numbers, unshared};
 use crate::target::vdso_proxy::VdsoProxies;
 use fresh_pages::FreshPages;
 
@@ -466,6 +466,7 @@ impl Target {
             filler.object(device, inode).and_then(|object| object.try_clone_to_owned().ok())
         };
         restorer.place(&mut self.stubs, externals, &mut objects)?;
+        file_numbers::restore(&mut image, self.filler.current_layout(), &mut self.stubs)?;
         if let Some(source) = &source_readiness {
             readiness::verify(source, &readiness::read(&listed)?)?;
         }

@@ -44,7 +44,7 @@ impl LocalJob {
 }
 
 /// The version of a shim. Only the first release doesn't report it.
-pub(super) fn shim_version(status: &ShimStatus) -> &str {
+pub fn shim_version(status: &ShimStatus) -> &str {
     status.release.as_deref().unwrap_or("0.1.0")
 }
 

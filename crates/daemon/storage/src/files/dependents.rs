@@ -3,11 +3,13 @@
 //! A lock alone is no sign of that, since most databases lock their files and never compare them. All functions block.
 
 use std::cell::LazyCell;
+use std::collections::HashSet;
 use std::fs;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use api::{FileIdentity, HeldFile, Mount, Source, Usage};
+use checkpoint::process::file_numbers::{self, FILES_MAX, FileNumber, SQLITE_MAGIC};
 use rustix::process::{Flock, FlockType};
 use sys::fs::leases::WriteLeases;
 use volumes::{FileKind, Status, Time, User};
@@ -16,7 +18,6 @@ use super::job_root::{JobRoot, Pinned};
 use super::lock_tables::LockTables;
 use super::paths;
 
-const SQLITE_MAGIC: [u8; 16] = *b"SQLite format 3\0";
 const SQLITE_PAGE_MIN: u64 = 512;
 /// How many entries of a job's tmpfs mounts are examined.
 const TMPFS_ENTRIES_MAX: usize = 10_000;
@@ -57,7 +58,7 @@ impl Sign {
 }
 
 /// A file with a [`Sign`].
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Dependent {
     pub file: HeldFile,
     pub sign: Sign,
@@ -65,12 +66,36 @@ pub struct Dependent {
     pub is_from_image: bool,
 }
 
+impl Dependent {
+    /// The numbers of an SQLite database, which the job's shim can [keep](file_numbers).
+    pub fn database(&self) -> Option<FileNumber> {
+        self.identity.device.zip(self.identity.inode).filter(|_| self.sign == Sign::Sqlite)
+    }
+}
+
+/// The databases among the `dependents` for which every process that has them open can go on seeing the same numbers.
+pub fn keepable<'a>(root: &JobRoot, dependents: impl IntoIterator<Item = &'a Dependent>) -> HashSet<FileNumber> {
+    let mut kept = HashSet::from_iter(dependents.into_iter().filter_map(Dependent::database));
+    if kept.is_empty() || kept.len() > FILES_MAX || !root.has_current_shim {
+        return HashSet::new();
+    }
+    for pid in root.pids() {
+        let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+        let open = descriptors.filter_map(|link| fs::metadata(link.path()).ok()).map(|file| (file.dev(), file.ino()));
+        let held = Vec::from_iter(open.filter(|number| kept.contains(number)));
+        if !held.is_empty() && !file_numbers::is_supported(pid) {
+            kept.retain(|number| !held.contains(number));
+        }
+    }
+    kept
+}
+
 /// The result of [`find`].
 #[derive(Debug, Default)]
 pub struct Found {
     pub dependents: Vec<Dependent>,
     /// Empty files that may yet become databases or locks.
-    pub undecided: Vec<HeldFile>,
+    pub undecided: Vec<(HeldFile, FileNumber)>,
 }
 
 /// Examines files that a job holds. Listing the leases takes milliseconds, so it is left out if the job `is_paused`.
@@ -118,7 +143,7 @@ pub fn find(
             continue;
         }
         match file.usage {
-            Usage::Write if size == 0 => found.undecided.push(file.clone()),
+            Usage::Write if size == 0 => found.undecided.push((file.clone(), (device, inode))),
             Usage::Write if !is_paused => open(&pinned).iter().for_each(|opened| tables.examine(&file.path, opened)),
             _ => {}
         }

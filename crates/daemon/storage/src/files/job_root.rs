@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use api::ApiError;
 use api::added_containers::ROOTS;
 use daemon_node::node::registry::LocalJob;
+use daemon_node::node::shim_client::shim_version;
+use daemon_node::release;
 use daemon_node::task::boxed;
 use file_record::places;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
@@ -21,6 +23,8 @@ pub struct JobRoot {
     pub(crate) init: sys::Pid,
     /// That of its parent.
     pub(crate) shim: sys::Pid,
+    /// Whether that is known to be of this release.
+    pub(crate) has_current_shim: bool,
 }
 
 /// A file that is held by its path, without having been opened.
@@ -36,18 +40,26 @@ impl JobRoot {
     /// If its shim doesn't respond.
     #[boxed]
     pub async fn of(job: &LocalJob) -> Result<Option<JobRoot>, ApiError> {
-        Ok(JobRoot::of_shim(&job.shim().status().await?.shim_pid.to_string()))
+        let status = job.shim().status().await?;
+        let has_current_shim = release::is_current(shim_version(&status));
+        Ok(JobRoot::of_shim(&status.shim_pid.to_string()).map(|root| JobRoot { has_current_shim, ..root }))
     }
 
     /// As [`JobRoot::of`], by the PID of the job's shim.
     pub(crate) fn of_shim(shim: &str) -> Option<JobRoot> {
-        let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/pid")).ok();
-        let threads = fs::read_dir(format!("/proc/{shim}/task")).into_iter().flatten().flatten();
-        let children: String = threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok()).collect();
-        let inits = children.split_whitespace().filter(|child| namespace(child) != namespace(shim));
+        let namespace = |process: sys::Pid| fs::read_link(format!("/proc/{process}/ns/pid")).ok();
         let shim = sys::Pid::from_raw(shim.parse().ok()?);
-        let root = |init| JobRoot { path: format!("/proc/{init}/root").into(), init: sys::Pid::from_raw(init), shim };
-        inits.filter_map(|init| init.parse().ok()).map(root).find(|root| root.path.exists())
+        let inits = children(shim).into_iter().filter(|child| namespace(*child) != namespace(shim));
+        let root = |init| JobRoot { path: format!("/proc/{init}/root").into(), init, shim, has_current_shim: false };
+        inits.map(root).find(|root| root.path.exists())
+    }
+
+    /// The node's PIDs of the job's processes, in all its containers. It blocks.
+    pub(crate) fn pids(&self) -> Vec<sys::Pid> {
+        let generations = std::iter::successors(Some(children(self.init)), |parents| {
+            Some(Vec::from_iter(parents.iter().copied().flat_map(children))).filter(|next| !next.is_empty())
+        });
+        generations.flatten().collect()
     }
 
     /// The users and groups of the job's processes. It blocks.
@@ -110,6 +122,12 @@ impl JobRoot {
     pub(crate) fn resolve(&self, path: &Path) -> PathBuf {
         self.pin(path).and_then(|found| fs::read_link(found.link()).ok()).unwrap_or_else(|| path.to_owned())
     }
+}
+
+fn children(parent: sys::Pid) -> Vec<sys::Pid> {
+    let threads = fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten();
+    let children: String = threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok()).collect();
+    children.split_whitespace().filter_map(|child| child.parse().ok()).map(sys::Pid::from_raw).collect()
 }
 
 impl Pinned {

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use api::{FilePath, HeldFile, Usage};
 use daemon_node::obstacles::{FileUse, Reason};
 use file_record::{Access, Gap, Page, places};
-use volumes::transfer::{Claim, ListSpec, Purpose, Refusal};
+use volumes::transfer::{Claim, Conflict, ListSpec, Purpose, Refusal};
 
 use super::{Planner, Result, Stage};
 use crate::files::job_files::{self, Command, JobFiles};
@@ -102,6 +102,10 @@ impl Planner {
             let usage = match claim.contains(Claim::WRITTEN) {
                 true if self.node.look_up(&path)?.status.is_none() => FileUse::Removed,
                 true => FileUse::Written,
+                false if purpose == Purpose::Restore && matches!(conflict, Conflict::ForeignData(_)) => {
+                    self.reasons.push(Reason::FileNeeded(path));
+                    continue;
+                }
                 false => FileUse::Needed,
             };
             self.reasons.push(Reason::ListedFile { path, usage, conflict: Box::new(conflict), count });

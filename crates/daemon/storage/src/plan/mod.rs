@@ -25,7 +25,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::{Checker, FilePlan, HeldFile, JobStorage, Obstacle, Source, Usage};
+use api::{Checker, Database, FilePlan, HeldFile, JobStorage, Obstacle, Source, Usage};
+use checkpoint::process::file_numbers::FileNumber;
 use cluster_addr::VolumeRecord;
 use daemon_node::ids;
 use daemon_node::obstacles::{Participants, Reason};
@@ -98,6 +99,8 @@ pub struct Planner {
     settled: BTreeSet<HeldFile>,
     /// The files whose identity is checked again in the pause.
     rechecked: BTreeSet<HeldFile>,
+    /// See [`FilePlan::databases`]. The value tells whether one is required.
+    databases: BTreeMap<FileNumber, bool>,
     lock_tables: LockTables,
     /// The directories in /run that the target gets with all their entries.
     followed: Vec<PathBuf>,
@@ -153,6 +156,7 @@ impl Planner {
             plan,
             settled: BTreeSet::new(),
             rechecked: BTreeSet::new(),
+            databases: BTreeMap::new(),
             lock_tables: LockTables::default(),
             followed: Vec::new(),
             notes: Vec::new(),
@@ -181,7 +185,7 @@ impl Planner {
         }
         let planned = self.plan_mounts(&files).and_then(|()| {
             self.check_sources()?;
-            self.check_identities(&files, Stage::Running)?;
+            self.check_identities(&files, Stage::Running, false)?;
             let of_mounts = self.transfer.planned_count();
             self.begin_list(&files)?;
             self.plan_run_directories(&files)?;
@@ -202,8 +206,9 @@ impl Planner {
 
     /// Adds files that the job has opened since.
     pub fn add(&mut self, files: Vec<HeldFile>) -> Vec<Obstacle> {
-        let planned =
-            self.check_identities(&files, Stage::Running).and_then(|()| self.settle_files(files, Stage::Running));
+        let planned = self
+            .check_identities(&files, Stage::Running, false)
+            .and_then(|()| self.settle_files(files, Stage::Running));
         self.conclude(planned)
     }
 
@@ -211,6 +216,8 @@ impl Planner {
     pub fn file_plan(&self) -> FilePlan {
         let mut plan = self.plan.clone();
         plan.settled = self.settled.iter().cloned().collect();
+        plan.databases =
+            self.databases.iter().map(|(&number, &is_required)| Database { number, is_required }).collect();
         plan.changing = self.changing_trees();
         plan.record_cursor = self.list.as_ref().map(|list| list.files.cursor().0);
         plan.has_last_round =
@@ -362,11 +369,12 @@ impl Planner {
         // The last round has covered such files.
         let is_sent = !late.is_empty() && late.iter().all(|it| it.usage == Usage::Write && self.plan.covers(&it.path));
         let checked = if late.is_empty() { self.rechecked.iter().cloned().collect() } else { late.clone() };
+        let are_late = !late.is_empty();
         let obstacles = if is_sent { Vec::new() } else { self.send_last(late) };
         if !obstacles.is_empty() {
             return obstacles;
         }
-        let checked = self.check_identities(&checked, Stage::Paused);
+        let checked = self.check_identities(&checked, Stage::Paused, are_late);
         // If these persist, the next attempt is refused with their remedies.
         self.conclude(checked).into_iter().map(|obstacle| obstacle.transient(true)).collect()
     }

@@ -328,14 +328,18 @@ impl Driver {
         if image.is_ok() && self.pause.is_image_late() {
             return Done::Failed(self.overdue());
         }
-        let image = image.and_then(|mut image| tree.add_pending_events(&mut image).map(|()| image));
         let readable = self.peer.counterpart().features().image_version;
-        let (late, image) =
-            match image.and_then(|image| Ok((self.files.late(tree, &image)?, image.into_bytes(readable)))) {
-                Ok((late, Ok(image))) => (late, image),
-                Ok((_, Err(error))) => return failed(error.to_string()),
-                Err(error) => return blocked(&error),
-            };
+        let complete = |mut image| {
+            tree.add_pending_events(&mut image)?;
+            let late = self.files.late(tree, &image)?;
+            self.files.keep_numbers(tree, &mut image, late.as_deref().unwrap_or_default())?;
+            Ok((late, image.into_bytes(readable)))
+        };
+        let (late, image) = match image.and_then(complete) {
+            Ok((late, Ok(image))) => (late, image),
+            Ok((_, Err(error))) => return failed(error.to_string()),
+            Err(error) => return blocked(&error),
+        };
         self.pause.timeline.note_sent(DowntimeCause::Processes, image.len() as u64);
         let sent = self.peer.send_section(SectionKind::Tree, &image);
         if let Err(error) = sent.and_then(|()| self.peer.flush()) {

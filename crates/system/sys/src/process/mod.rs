@@ -7,6 +7,7 @@ pub mod clone;
 pub mod identity;
 pub mod keyrings;
 pub mod seccomp;
+pub mod stat_routine;
 pub mod usage_routine;
 
 mod kill_timer;

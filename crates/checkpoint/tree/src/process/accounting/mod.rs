@@ -36,7 +36,7 @@ use sys::process::usage_routine;
 pub(crate) use cgroup_times::{CgroupFiles, totals as cgroup_totals};
 pub(crate) use covers::Covers;
 pub(crate) use proc_files::is_available as has_fuse;
-pub(crate) use redirects::{CALLS, MAPPING, ROUTINE, Redirects, added_ticks};
+pub(crate) use redirects::{CALLS, MAPPING, ROUTINE, Redirects, added_ticks, has_mapping};
 
 /// An address's *region* is its number without these lowest bits.
 pub(crate) const REGION_BITS: u32 = 28;

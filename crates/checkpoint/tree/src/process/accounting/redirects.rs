@@ -1,7 +1,7 @@
 //! Corrects the usage that a process reads through its C library or the vDSO, without a trap.
 //!
 //! Each restored process gets the [`usage_routine`] and its table at a fixed address. The few places that make one of its
-//! system calls are redirected to it, through a stub in the unused end of their code's last page:
+//! system calls are [redirected](c_library) to it:
 //!
 //! ```text
 //! mov eax, NUMBER  ->  jmp stub        stub: mov eax, NUMBER; call routine; jmp back
@@ -9,13 +9,11 @@
 //!                      back:
 //! ```
 //!
-//! Only one instruction changes, so a thread may be stopped anywhere. The changes migrate like other memory, except in the
-//! vDSO, and a child inherits them but finds no entry of its own. A call that isn't redirected is [trapped](crate::trapped).
+//! The changes migrate like other memory, except in the vDSO, and a child inherits them but finds no entry of its own.
+//! A call that isn't redirected is [trapped](crate::trapped).
 
-use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::sync::LazyLock;
 
 use checkpoint_descriptors::job::SyscallInjector;
@@ -26,8 +24,6 @@ use checkpoint_model::image::accounts::{ProcessAccount, ResourceUsage};
 use checkpoint_model::image::layout::{Area, AreaFlags, Backing, Layout, ProcessLayout, Protection};
 use checkpoint_model::image::{Filter, LiveProcess, TreeImage};
 use checkpoint_model::parallel;
-use elf::ElfStream;
-use elf::endian::LittleEndian;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::inject::SyscallBatch;
@@ -37,23 +33,17 @@ use sys::process::usage_routine::{self, ENTRY_BYTES, HEADER_BYTES, TABLE_AT};
 use sys::{Pid, libc};
 
 use super::OfferedCode;
+use crate::process::c_library::{self, CLibrary, JUMP_BYTES, STAT_STUBS_BYTES, SYSCALL, jump};
 use crate::process::restore::alive;
 use crate::process::stubs::Stubs;
 
-/// The mapping of the routine and its table. It lies between the usual places of programs and of libraries.
-pub(crate) const MAPPING: Range<u64> = 0x6d69_6764_0000..0x6d69_6764_0000 + (8 << 20);
-pub(crate) const ROUTINE: Range<u64> = MAPPING.start..MAPPING.start + TABLE_AT;
+/// It lies between the usual places of programs and of libraries.
+pub(crate) const ROUTINE: Range<u64> = 0x6d69_6764_0000..0x6d69_6764_0000 + TABLE_AT;
+/// The mapping of the routine and its table. It begins with those of [`crate::process::file_numbers`].
+pub(crate) const MAPPING: Range<u64> = ROUTINE.start - (32 << 10)..ROUTINE.start + (8 << 20);
 /// The first word of the table.
 const SIGNATURE: u64 = u64::from_ne_bytes(*b"migd cpu");
 pub(crate) const CALLS: [i64; 3] = [libc::SYS_clock_gettime, libc::SYS_getrusage, libc::SYS_times];
-/// The beginnings of the file names of glibc and musl.
-const C_LIBRARIES: [&[u8]; 3] = [b"libc.so", b"libc-2.", b"ld-musl-"];
-
-const SYSCALL: [u8; 2] = [0x0f, 0x05];
-/// The length of `mov eax, NUMBER`, and of a jump.
-const JUMP_BYTES: usize = 5;
-/// How many moves between registers may follow that instruction.
-const MOVES_MAX: usize = 4;
 const STUB_BYTES: usize = 48;
 
 /// The places in a piece of code that make one of the [`CALLS`].
@@ -68,17 +58,9 @@ pub(super) struct CallSites {
 impl CallSites {
     /// `None` unless the mapping is the code of a C library.
     pub fn of_library(pid: Pid, mapping: &Mapping) -> Option<CallSites> {
-        let name = mapping.name.rsplit(|byte| *byte == b'/').next()?;
-        C_LIBRARIES.iter().find(|library| name.starts_with(library) && !mapping.shared)?;
-        let file = File::open(format!("/proc/{pid}/map_files/{:x}-{:x}", mapping.start, mapping.end)).ok()?;
-        let elf = ElfStream::<LittleEndian, _>::open_stream(&file).ok()?;
-        let mut segments = elf.segments().iter().filter(|segment| segment.p_type == elf::abi::PT_LOAD);
-        let segment = segments.rfind(|segment| segment.p_flags & elf::abi::PF_X != 0)?;
-        let length = segment.p_offset.checked_add(segment.p_memsz)?.checked_sub(mapping.offset)?;
-        let room = (mapping.end - mapping.start).checked_sub(length)?;
-        let mut code = vec![0; length.try_into().ok()?];
-        file.read_exact_at(&mut code, mapping.offset).ok()?;
-        Some(CallSites::find(&code, room.try_into().ok()?))
+        let library = CLibrary::open(pid, mapping)?;
+        let room = library.room_bytes.saturating_sub(STAT_STUBS_BYTES);
+        Some(CallSites::find(&library.read(0, library.code_bytes)?, room.try_into().ok()?))
     }
 
     /// The sites in this kernel's vDSO, which is padded with zeros.
@@ -92,22 +74,9 @@ impl CallSites {
 
     /// Finds as many sites as have room for their stubs behind the code.
     fn find(code: &[u8], room_bytes: usize) -> CallSites {
-        let site = |at: usize| {
-            let mut end = at + JUMP_BYTES;
-            for _ in 0..MOVES_MAX {
-                end += match code.get(end..)? {
-                    // mov and movsxd between two registers, with or without a REX prefix.
-                    [0x40..=0x4f, 0x89 | 0x8b | 0x63, 0xc0..=0xff, ..] => 3,
-                    [0x89 | 0x8b, 0xc0..=0xff, ..] => 2,
-                    _ => break,
-                };
-            }
-            code[end..].starts_with(&SYSCALL).then(|| (at as u64, ByteBuf::from(&code[at..end + SYSCALL.len()])))
-        };
-        let of_call = |number: &i64| {
-            Vec::from_iter(memchr::memmem::find_iter(code, &[&[0xb8], &number.to_le_bytes()[..4]].concat()))
-        };
-        let sites = CALLS.iter().flat_map(of_call).filter_map(site).take(room_bytes / STUB_BYTES).collect();
+        let site = |at| Some((at as u64, ByteBuf::from(c_library::site(code, at)?)));
+        let sites =
+            c_library::loads_of(code, &CALLS).into_iter().filter_map(site).take(room_bytes / STUB_BYTES).collect();
         CallSites { sites, stubs: code.len() as u64 }
     }
 
@@ -138,12 +107,6 @@ impl CallSites {
         memory.write(start.wrapping_add(self.stubs), &stubs)?;
         jumps.iter().try_for_each(|(site, jump)| memory.write(*site, jump))
     }
-}
-
-/// `jmp` within one library.
-fn jump(from: u64, to: u64) -> [u8; JUMP_BYTES] {
-    let [a, b, c, d, ..] = to.wrapping_sub(from).wrapping_sub(JUMP_BYTES as u64).to_le_bytes();
-    [0xe9, a, b, c, d]
 }
 
 /// Installs the routine in the processes of a job that is being restored.
@@ -235,7 +198,7 @@ fn has_our_kind(area: &Area) -> bool {
     area.backing == Backing::Anonymous && area.protection.contains(Protection::EXECUTE)
 }
 
-fn has_mapping(layout: &ProcessLayout) -> bool {
+pub(crate) fn has_mapping(layout: &ProcessLayout) -> bool {
     layout.area_at(MAPPING.start).is_some_and(|area| (area.start..area.end) == MAPPING && has_our_kind(area))
 }
 
