@@ -8,10 +8,12 @@ use tests::cli::{assert_says, expect, migd, migd_on};
 use tests::fixture::text;
 use tests::processes::kill;
 use tests::python::Python;
+use tests::terminal::Terminal;
 use tests::{Fixture, Setup, cases, repetitions};
 
 const PROGRAM: &str = include_str!("../../programs/own_files.py");
 const REFUSED: i32 = 3;
+const FAULTY: i32 = 3;
 
 /// `FILES_SEED` chooses the first seed.
 fn compare_with_native_runs(disks: Disks) {
@@ -173,6 +175,30 @@ fn a_target_must_be_able_to_restart_the_job(fixture: &Fixture) {
     assert_says(&migd(fixture, "move job B", REFUSED), &["could not restart on node B", "/var/cache/tool/run"]);
 }
 
+fn a_job_that_cannot_leave_is_reported_early(fixture: &Fixture) {
+    fixture.sh("A", "mkdir /srv/site; echo new >/srv/site/page");
+    fixture.sh("B", "mkdir /srv/site; echo old >/srv/site/page");
+    let cause = ["job job can't leave node A", "needs /srv/site/page", "migd move job B --ship"];
+    let mut run =
+        Terminal::start(fixture, "A", &["run", "-d", "--name", "job", "-w", "/srv/site", "--", "sleep", "999"]);
+    let said = run.expect("--ship") + "--ship";
+    assert!(run.finish().success());
+    assert_says(&said, &cause);
+    assert_says(&migd(fixture, "doctor", FAULTY), &cause);
+    fixture.sh("B", "rm /srv/site/page");
+    assert!(!text(&fixture.try_migd("A", &["doctor"]).stdout).contains("can't leave"));
+}
+
+fn a_directory_of_two_jobs_does_not_leave_with_one(fixture: &Fixture) {
+    fixture.sh("A", "mkdir /srv/stack; echo code >/srv/stack/app");
+    for name in ["job", "other"] {
+        migd(fixture, &format!("run -d --name {name} --restart=always --stop-timeout 0 -w /srv/stack -- sleep 999"), 0);
+    }
+    assert_says(&migd(fixture, "move job B --volume /srv/stack", REFUSED), &["job other", "also uses /srv/stack"]);
+    migd(fixture, "move job B", 0);
+    migd(fixture, "restart job other", 0);
+}
+
 #[test]
 fn files_follow_their_job_or_it_is_refused() {
     cases!(&Fixture::new();
@@ -183,6 +209,8 @@ fn files_follow_their_job_or_it_is_refused() {
         files_follow_a_stopped_job_and_a_checkpoint,
         results_come_back,
         a_target_must_be_able_to_restart_the_job,
+        a_job_that_cannot_leave_is_reported_early,
+        a_directory_of_two_jobs_does_not_leave_with_one,
     );
 }
 

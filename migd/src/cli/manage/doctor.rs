@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use crate::cli::Target;
-use crate::cli::shared::{failure, single_points};
+use crate::cli::shared::{failure, mobility, single_points};
 use api::{ClientError, DoctorReport, Finding, Prevented, SinglePoint, request};
 use daemon::doctor::{self, Machine};
 use host::stdout::{print, print_json};
@@ -24,7 +24,7 @@ pub struct DoctorArgs {
 struct Annotated<'a> {
     #[serde(flatten)]
     report: &'a DoctorReport,
-    /// The optional features that the node lacks.
+    /// The optional features that the node lacks, and the checks that were left out.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -39,14 +39,21 @@ pub async fn doctor(target: &Target, args: DoctorArgs) -> anyhow::Result<ExitCod
     let (report, kernel_tcp, points) =
         tokio::join!(client.call(&requests.0), client.call(&requests.1), single_points::fetch(&client));
     // The report covers a node that doesn't respond.
-    let notes = Vec::from_iter(kernel_tcp.ok().flatten().map(|obstacle| obstacle.message));
-    let report = match report {
+    let mut notes = Vec::from_iter(kernel_tcp.ok().flatten().map(|obstacle| obstacle.message));
+    let mut report = match report {
         Ok(report) => report,
         Err(error @ ClientError::NotRunning { .. }) => {
             DoctorReport { node: None, findings: check_without_daemon(error) }
         }
         Err(error) => return Err(error.into()),
     };
+    if let Some(node) = &report.node
+        && report.findings.iter().all(|finding| finding.prevents.is_none())
+    {
+        let (findings, note) = mobility::examine(&client, node).await;
+        report.findings.extend(findings);
+        notes.extend(note);
+    }
     if args.json {
         print_json(&Annotated { report: &report, notes, single_points_of_failure: points })?;
     } else {

@@ -4,9 +4,10 @@
 //! receipts make the job's log keep what it has yet to print. If output is missing all the same, the command fails.
 
 use std::collections::VecDeque;
-use std::io;
+use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::Context;
 use tokio::sync::mpsc;
@@ -17,6 +18,7 @@ use crate::cli::Target;
 use crate::cli::arguments::RunArgs;
 use crate::cli::examine::attach::{self, AttachArgs};
 use crate::cli::examine::fetch;
+use crate::cli::shared::mobility;
 use crate::cli::shared::output::{inform, warning};
 use crate::cli::shared::streams::{forwarded_signals, open_with_retry, random_id, read_stdin};
 use api::exec::ExecReply;
@@ -27,6 +29,8 @@ use api::{
 
 /// Bytes of standard input that may be sent before the job's shim has accepted them.
 const WINDOW: u64 = 256 << 10;
+/// After this time a job in the foreground has opened its files, and is checked for obstacles.
+const CHECK_DELAY: Duration = Duration::from_secs(3);
 
 /// `migd run`.
 pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
@@ -88,8 +92,20 @@ pub async fn run(target: &Target, args: RunArgs) -> anyhow::Result<ExitCode> {
         let print_failed =
             || format!("job {} ({}) runs in the background, but its ID can't be printed", job.name, job.id);
         crate::cli::shared::output::result(&job, &format!("{}\n", job.id)).with_context(print_failed)?;
-        return Ok(super::ready::wait(&client, &job, &args.ready).await);
+        let code = super::ready::wait(&client, &job, &args.ready).await;
+        // A script that starts many jobs isn't made to wait for the check.
+        if code == ExitCode::SUCCESS && (args.ready.wait || io::stderr().is_terminal()) {
+            mobility::warn(&client, &job).await;
+        }
+        return Ok(code);
     }
+    let _check = (io::stderr().is_terminal() && !args.terminal.tty).then(|| {
+        let (client, job) = (client.clone(), job.clone());
+        AbortOnDrop(tokio::spawn(async move {
+            tokio::time::sleep(CHECK_DELAY).await;
+            mobility::warn(&client, &job).await;
+        }))
+    });
     let console = ExecReply {
         id: job.id.to_string(),
         name: job.name,

@@ -4,6 +4,7 @@ pub mod archive;
 pub mod duration;
 pub(crate) mod env_file;
 pub mod failure;
+pub(crate) mod mobility;
 pub mod output;
 pub mod progress;
 pub mod resources;

@@ -33,6 +33,8 @@ use cluster_addr::{JobId, VolumeRecord};
 use daemon_node::node::registry::LocalJob;
 use daemon_node::store::restart_record;
 use daemon_node::task::boxed;
+use file_record::places;
+use host::text::ShellWord;
 
 pub use self::choice::Start;
 pub use self::conversion::Conversion;
@@ -69,10 +71,29 @@ pub async fn with_directories(
             continue;
         }
         let mut volume = directory::of_running_job(node, &target).await?;
+        refuse_if_shared(node, job, &target)?;
         volume.job = Some(job.id());
         storage.mounts.push(Mount::new(Source::Volume(volume), target));
     }
     Ok(storage)
+}
+
+/// A directory that left with one job would be missing for another that works in it, or whose command names it.
+fn refuse_if_shared(node: &StorageContext, job: &LocalJob, directory: &str) -> Result<(), ApiError> {
+    let uses_it = |other: &Arc<LocalJob>| {
+        let (spec, storage) = (other.spec(), other.storage());
+        let mut named = places::named_by(&spec.argv, Path::new(&spec.cwd)).into_iter().chain([spec.cwd.clone().into()]);
+        let is_own = |path: &Path| storage.mounts.iter().any(|mount| path.starts_with(&mount.target));
+        other.id() != job.id()
+            && (other.ended().is_none() || other.restart_at_ms().is_some())
+            && named.any(|path| path.starts_with(directory) && !is_own(&path))
+    };
+    let Some(other) = node.jobs.all().into_iter().find(uses_it) else { return Ok(()) };
+    let message = format!("job {} on node {} also uses {directory}, and would lose it", other.label(), node.name);
+    let word = ShellWord(directory);
+    Err(ApiError::new(ErrorKind::Conflict, message).hint(format!(
+        "leave out --volume; or start the jobs that only read it with a mount: migd run -v {word}:{word}:ro ..."
+    )))
 }
 
 /// Records `storage` as a running job's storage. It has the job's current mounts, and possibly additional volumes.
@@ -137,9 +158,9 @@ pub async fn for_restore(
     let is_in_root =
         |file: &api::FileIdentity| file.mount.and_then(|at| storage.mounts.get(at)).is_some_and(Mount::is_root);
     storage.needs_root_devices = !storage.ignore_file_identity
-        && snapshot.identities.iter().any(|file| file.device.is_some() && is_in_root(file));
+        && snapshot.needed_identities().any(|file| file.device.is_some() && is_in_root(file));
     let needed = |file: &api::FileIdentity| Some((storage.mounts.get(file.mount?)?.target.clone(), file.device?));
-    storage.needed_devices = snapshot.identities.iter().filter(|file| !is_in_root(file)).filter_map(needed).collect();
+    storage.needed_devices = snapshot.needed_identities().filter(|file| !is_in_root(file)).filter_map(needed).collect();
     storage.has_file_record = snapshot.recorded.is_some();
     let mut provided = JobStorage::default();
     let prepared = async {
