@@ -10,12 +10,12 @@ use super::commands::{self, Attempt, FAILOVER, RUNNING, Turn};
 use super::history::{Fact, State};
 use super::jobs::Job;
 use super::remedies::{self, Obstacles};
-use super::{copies, files, stream};
+use super::{copies, files, own_files, stream};
 
 /// Leaves every job running.
 pub fn after_round(cluster: &Cluster, jobs: &[Job], has_cut_power: bool, rng: &mut Rng) {
     eventually(|| cluster.check_whole());
-    stream::remove(cluster);
+    [stream::NAME, own_files::NAME].into_iter().for_each(|name| remove(cluster, name));
     for node in NODES {
         assert!(!cluster.daemon_log(node).contains("panicked"), "the daemon of node {node} has panicked");
     }
@@ -63,9 +63,19 @@ pub fn after_round(cluster: &Cluster, jobs: &[Job], has_cut_power: bool, rng: &m
         revert_conversion(cluster, job, is_lost);
     }
     copies::discard_superseded(cluster);
+    own_files::follow_a_remedy(cluster, rng);
     jobs.iter().for_each(|job| job.known().failed.clear());
     let writes: usize = jobs.iter().map(|job| job.known().acknowledged.len()).sum();
     cluster.log(&format!("the jobs have all {writes} acknowledged writes"));
+}
+
+/// Removes a job, which a restored store may list more than once.
+fn remove(cluster: &Cluster, name: &str) {
+    eventually(|| {
+        let rows = cluster.list("A", "ps -a")?;
+        let mut ids = rows.iter().filter(|row| row["name"] == name).filter_map(|row| row["id"].as_str());
+        ids.try_for_each(|id| cluster.query("A", &format!("rm -f {id}")).map(drop))
+    });
 }
 
 /// A job whose home node has failed keeps running without a network, until it is started again.

@@ -9,6 +9,7 @@
 //! | `jobs` | the jobs and their clients |
 //! | `files` | slow copies into the jobs, changes to standby copies, and file flags |
 //! | `stream` | a foreground job with a slow reader |
+//! | `own_files` | a job without a volume, and conflicts with its files |
 //! | `history` | the states that concurrent commands may have left |
 //! | `remedies` | follows the remedies that migd prints |
 //! | `copies` | rescue jobs, starts on stale copies, and superseded copies |
@@ -24,6 +25,7 @@ mod failures;
 mod files;
 mod history;
 mod jobs;
+mod own_files;
 mod remedies;
 mod stream;
 
@@ -90,13 +92,18 @@ fn play(replicas: usize, seed: u64, rounds: u64, selection: &str) {
         let node = nodes.iter().copied().find(|node| rows.iter().any(|row| row["node"] == *node)).unwrap_or(nodes[0]);
         cluster.log(&format!("=== SEED={seed}, round {round}: {}, node {node}", failure.name));
         let mut scene = Scene { fixture: &mut fixture, cluster: &cluster, jobs: &jobs, node, follower: None };
-        thread::scope(|scope| {
+        let run = thread::scope(|scope| {
             let (lasting, via) = (Arc::new(()), NODES[rng.usize(..NODES.len())]);
             let (round, cluster, stream) = (Arc::downgrade(&lasting), &cluster, &stream);
+            let (until, mut own_rng) = (round.clone(), rng.fork());
             scope.spawn(move || stream.read(cluster, via, &round));
+            let run = scope.spawn(move || own_files::Run::play(cluster, &until, &mut own_rng));
             play_round(&mut scene, failure, &mut rng);
             (failure.recover)(&mut scene, &mut rng);
+            drop(lasting);
+            run.join().expect("every command returns")
         });
+        run.into_iter().for_each(|run| run.check(&cluster));
         checks::after_round(&cluster, &jobs, failure.cuts_power, &mut rng);
         failures::return_store(&mut scene);
     }

@@ -90,6 +90,18 @@ pub fn clear_divergence(turn: &Turn, said: &str) {
     }
 }
 
+/// Runs one of the alternatives that an error offers, as an operator for whom their premises hold.
+pub fn paste(cluster: &Cluster, said: &str, rng: &mut Rng) -> Result<(), String> {
+    let without_premises = |text: &String| PREMISES.iter().fold(text.clone(), |text, it| text.replace(it, ""));
+    let remedies = Vec::from_iter(texts(said).iter().flat_map(|text| parse(&without_premises(text))));
+    let Remedy { node, commands } = rng.choice(remedies).ok_or_else(|| format!("there is no command in {said}"))?;
+    let via = node.as_deref().unwrap_or("A");
+    commands.iter().try_for_each(|command| match command.strip_prefix("migd ") {
+        Some(line) => cluster.migd(via, line),
+        None => cluster.logged(via, command, || cluster.sh(via, command)),
+    })
+}
+
 /// The options that a failed `migd run` recommends.
 pub fn options(said: &str) -> Option<String> {
     texts(said).iter().find_map(|text| Some(text.split_once("add: ")?.1.split(';').next()?.to_owned()))

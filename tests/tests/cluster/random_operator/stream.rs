@@ -8,7 +8,6 @@ use std::time::Duration;
 use fastrand::Rng;
 use tests::Fixture;
 use tests::fixture::text;
-use tests::wait::eventually;
 
 use super::cluster::Cluster;
 
@@ -52,13 +51,4 @@ impl Stream {
         assert!(status.code().is_some(), "`{line}` hangs or crashes");
         assert!(at == BYTES || !status.success(), "the stream was cut after {at} bytes, and looks complete");
     }
-}
-
-/// Removes the job, which a restored store may list more than once.
-pub fn remove(cluster: &Cluster) {
-    eventually(|| {
-        let rows = cluster.list("A", "ps -a")?;
-        let mut ids = rows.iter().filter(|row| row["name"] == NAME).filter_map(|row| row["id"].as_str());
-        ids.try_for_each(|id| cluster.query("A", &format!("rm -f {id}")).map(drop))
-    });
 }
