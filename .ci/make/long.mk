@@ -183,6 +183,9 @@ measure-allocation: test-packages ## Measure address allocation, from a leased b
 bench-writes: build test-packages $(MIGD_FIFTH) ## Compare sequential writes and pgbench in a managed volume with release 0.5 (needs root; ROUNDS=N)
 	MIGD_BINARY=$(MIGD) $(WITH_RELEASES) $(LIVE) releases bench_writes --ignored=only
 
+bench-files: build test-packages ## Measure the record of a job's files, and migrate up to a million (needs root; SOURCE=a tar archive for make, ROUNDS=N)
+	MIGD_BINARY=$(MIGD) $(LIVE) many_files bench_written $(if $(SOURCE),bench_tracking) --ignored=only
+
 bench-volumes: build ## Migrate a volume of 2 GB in 100,000 files, against rsync (needs root, five minutes; ROUNDS=N)
 	@.ci/packages rsync python3 e2fsprogs
 	MIGD_BINARY=$(MIGD) $(if $(PUBLISH),$(RECORD)) $(LIVE) volume_speed --ignored=only

@@ -76,6 +76,16 @@ impl Fixture {
         self.lab.inside(node, || command.output()).unwrap_or_else(|error| panic!("sh on node {node}: {error}"))
     }
 
+    /// Waits until a directory whose volume has left a node has been renamed there, and returns its new path.
+    ///
+    /// # Panics
+    /// When that doesn't happen.
+    pub fn await_retirement(&self, node: &str, directory: &str) -> String {
+        let retired = format!("{directory}.migd-stale");
+        self.wait_until("the stale directory is retired", || self.file_on(node, &retired).exists());
+        retired
+    }
+
     /// The path under which the test sees a node's file, until the node reboots.
     ///
     /// # Panics

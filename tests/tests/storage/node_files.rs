@@ -28,10 +28,13 @@ os.symlink('/etc/passwd', '/run/web/config'); open('/run/web/web.pid', 'w').writ
 #[test]
 fn hidden_stale_copies_may_be_removed_or_renamed() {
     let fixture = Fixture::new();
+    // A mount keeps a stale directory at its path.
+    fixture.sh("A", "for name in one two; do mkdir -p /srv/$name/inner; mount -t tmpfs inner /srv/$name/inner; done");
     expect(&fixture, "A", &["run", "-d", "--name", "db", "-v", "/srv/one", "-v", "/srv/two", "sleep", "600"], 0);
     expect(&fixture, "A", &["move", "db", "B"], 0);
     expect(&fixture, "A", &["run", "-d", "--name", "other", "sleep", "600"], 0);
-    fixture.sh("A", "rm -r /srv/one; mv /srv/two /srv/two.old");
+    assert_eq!(expect(&fixture, "A", &["exec", "other", "ls", "/srv/one"], 0), "STALE-COPY-HIDDEN-BY-MIGD\n");
+    fixture.sh("A", "umount /srv/one/inner; rm -r /srv/one; mv /srv/two /srv/two.old");
     for node in ["B", "A"] {
         expect(&fixture, "A", &["move", "other", node], 0);
     }

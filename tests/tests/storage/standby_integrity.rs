@@ -46,7 +46,7 @@ fn a_slow_copy_into_a_job_fails_whole_and_leaves_no_file() {
         assert!(!failed.status.success());
         assert_says(&text(&failed.stderr), &["has interrupted the copy", "nothing was changed"]);
         for node in ["A", "B"] {
-            assert_eq!(fixture.sh(node, "cd /srv/data; ls -A; cat table"), "table\nold\n");
+            assert_eq!(fixture.sh(node, "cd /srv/data*; ls -A; cat table"), "table\nold\n");
         }
     }
 

@@ -56,7 +56,7 @@ fn a_stopped_job_keeps_its_volumes_and_a_drain_moves_them() {
     assert_says(&migd(&fixture, "volume prune --force --dry-run", 0), &["would delete the stale copy of /srv/own"]);
     let pruned = migd(&fixture, "volume prune", 0);
     assert_says(&pruned, &["deleted the stale copy of data on node A"]);
-    assert_eq!(fixture.sh("A", "cat /srv/own/file"), "code\n");
+    assert_eq!(fixture.sh("A", &format!("cat {}/file", fixture.await_retirement("A", "/srv/own"))), "code\n");
     follow(&fixture, &pruned, "to empty it");
     assert_eq!(fixture.sh("A", "ls /srv/own"), "");
 

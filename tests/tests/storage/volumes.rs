@@ -58,8 +58,8 @@ fn a_directory_follows_its_job_and_stale_copies_are_not_used() {
         &["in use by job db on node B"],
     );
     assert_says(&cat(&fixture, "A", &[], "/srv/app/db/data", RUN_FAILED), &["stale copy", "-v /srv/app/db"]);
-    // A job that doesn't name it doesn't see it.
-    assert_says(&expect(&fixture, "A", &["run", "--", "sh", "-c", "cd /srv; ls app/db"], 0), &["STALE-COPY"]);
+    // A job that doesn't name it doesn't see it, before or after its retirement.
+    assert_eq!(expect(&fixture, "A", &["run", "--", "sh", "-c", "cd /srv; ls app/db/data 2>&- || true"], 0), "");
 
     expect(&fixture, "A", &["drain", "C"], 0);
     expect(&fixture, "A", &["drain", "B"], 0);
@@ -74,7 +74,7 @@ fn a_directory_follows_its_job_and_stale_copies_are_not_used() {
     assert_eq!(copies(&fixture, "/srv/app/db"), "C A:stale B:stale C:current");
     assert_eq!(cat(&fixture, "C", &["-v", "/srv/app/db"], "/srv/app/db/data", 0), "abc");
 
-    fixture.sh("B", "echo by hand >/srv/app/db/notes");
+    fixture.sh("B", &format!("echo by hand >{}/notes", fixture.await_retirement("B", "/srv/app/db")));
     assert_says(&expect(&fixture, "A", &["volume", "prune"], 0), &["on node A is kept", "prune --force"]);
     assert_eq!(
         expect(&fixture, "A", &["volume", "prune", "--force"], 0),
@@ -241,7 +241,7 @@ fn data_of_the_target_is_never_overwritten() {
     fixture.sh("B", "test ! -e /var/lib/postgresql/data");
     expect(&fixture, "A", &["move", "db", "B"], 0);
 
-    fixture.sh("A", "echo by hand >/var/lib/postgresql/data");
+    fixture.sh("A", &format!("echo by hand >{}/data", fixture.await_retirement("A", directory)));
     assert_says(&expect(&fixture, "A", &["move", "db", "A"], REFUSED), &["was modified after the volume left"]);
     assert_eq!(job.run("open('/var/lib/postgresql/data').read()"), "ours");
 }

@@ -570,8 +570,9 @@ pub fn into_error(context: &str, obstacles: &[Obstacle]) -> ApiError {
     ApiError { hint: obstacles.iter().find_map(|obstacle| obstacle.remedy.clone()), ..error }
 }
 
-fn move_away(path: &Path) -> String {
-    format!("mv {0} {0}.old", ShellWord(path))
+/// The command that sets a file or directory aside. It keeps one that an earlier such command has left.
+pub fn move_away(path: &Path) -> String {
+    format!("mv {0} {0}.old -T --backup=numbered", ShellWord(path))
 }
 
 fn is_mount_point(path: &Path, found: &std::fs::Metadata) -> bool {

@@ -80,6 +80,8 @@ pub enum Feature {
     VerifiedCopies = 23,
     /// One request renews many leases.
     RenewAll = 24,
+    /// The origin of a bind sends what has changed.
+    BindChanges = 25,
 }
 
 /// The features of a daemon, as the number of the last one. Release 0.5 announces 22.
@@ -88,7 +90,7 @@ pub enum Feature {
 pub struct Features(u32);
 
 impl Features {
-    pub const OWN: Features = Features(Feature::RenewAll as u32);
+    pub const OWN: Features = Features(Feature::BindChanges as u32);
 
     pub fn has(self, feature: Feature) -> bool {
         self.0 >= feature as u32

@@ -141,6 +141,7 @@ async fn run_until_signal(args: Args, store: StoreSlot) -> anyhow::Result<()> {
         enrollment,
         replicas: args.replicas.into(),
         limits: args.limits.to_limits(),
+        memory_max: args.memory_max,
     };
     // It holds the lock of the state directory until the end of this function.
     let mut serving = std::pin::pin!(serve(settings, Arc::new(machine), Arc::clone(&store)));
@@ -199,6 +200,8 @@ pub(crate) struct Settings {
     pub replicas: usize,
     /// The default limits of migrations from this node.
     pub limits: RequestedLimits,
+    /// The daemon's memory limit in bytes.
+    pub memory_max: u64,
 }
 
 /// Runs a node's daemon; returns only with an error.
@@ -219,6 +222,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         enrollment,
         replicas: wanted,
         limits,
+        memory_max,
     } = settings;
     state_dir::create(&paths.jobs())?;
     let _lock = state_dir::lock(&paths)?;
@@ -286,7 +290,7 @@ pub(crate) async fn serve(settings: Settings, machine: Arc<dyn Machine>, slot: S
         peers,
         store,
     });
-    let node = Arc::new(Daemon::new(NetworkContext::new(node, uplinks, reach, network), limits));
+    let node = Arc::new(Daemon::new(NetworkContext::new(node, uplinks, reach, network), limits, memory_max));
     tracing::info!(node = node.name, %peer, state = %node.paths.root().display(), "started");
     node.network.path_state().load(node.paths.root().join(path_state::FILE));
     node.events.emit(api::Event::of_node("start", &node.name).with("version", env!("CARGO_PKG_VERSION")));
@@ -347,6 +351,8 @@ fn start_cluster_tasks(node: &Arc<Daemon>) {
     tasks.spawn_loop("replicas", replicas::reconcile(Arc::clone(node)));
     tasks.spawn_loop("standby copies", daemon_jobs::failover::standby::run(Arc::clone(&node.lifecycle)));
     tasks.spawn_loop("copies of binds", daemon_storage::binds::sweep::run(Arc::clone(&node.storage)));
+    tasks.spawn_loop("origins of binds", daemon_jobs::run::follow::run(Arc::clone(&node.lifecycle)));
+    tasks.spawn_loop("stale directories", daemon_storage::upkeep::retirement::run(Arc::clone(&node.storage)));
     tasks.spawn_loop("sweep", sweep::run(Arc::clone(&node.lifecycle)));
     tasks.spawn_loop("addressed sends", daemon_jobs::run::addressed_sends::watch(Arc::clone(&node.lifecycle)));
     tasks.spawn_loop("witness", daemon_jobs::failover::witness::run(Arc::clone(&node.lifecycle)));

@@ -115,7 +115,7 @@ pub fn discard_superseded(cluster: &Cluster) {
         }
     }
     for node in NODES {
-        let paths = "/srv/ledgers/*.superseded-* /srv/ledgers/*.old";
+        let paths = "/srv/ledgers/*.superseded-* /srv/ledgers/*.old*";
         cluster.sh(node, &format!("{}; rm -rf {paths}", unprotect(paths))).expect("the node is up");
     }
 }

@@ -24,7 +24,7 @@ fn copies(fixture: &Fixture, node: &str) -> usize {
 }
 
 #[test]
-fn a_migration_copies_them_and_a_refresh_updates_the_copies() {
+fn a_migration_copies_them_and_the_copies_follow_their_origins() {
     let fixture = Fixture::with_nodes(3);
     fixture.sh("A", "cd /srv; mkdir -p site/old certs; echo 1 | tee site/page site/old/x certs/key app.conf");
     let mounts = "-v /srv/site:/www:ro -v /srv/certs:/www/tls:ro -v /srv/app.conf:/srv/data/app.conf:ro";
@@ -43,7 +43,8 @@ fn a_migration_copies_them_and_a_refresh_updates_the_copies() {
     migd(&fixture, "move box B", &[]);
     fixture.sh("A", "cd /srv; rm -r site/old; echo 3 | tee site/page site/new certs/key");
     migd(&fixture, "move box C", &[]);
-    assert_eq!(seen(), "2 2 2 2 old page tls");
+    // Open files keep their content.
+    wait_until("the copies follow", || seen() == "3 3 3 2 new page tls");
     assert_eq!(words(&fixture, "other", "cat /certs/key; touch /certs/x 2>&- || echo read-only"), "3 read-only");
     assert_says(&migd(&fixture, "inspect box", &[]), &["/srv/site:/www:ro, a copy from node A"]);
     assert_says(&migd(&fixture, "inspect --run-command box", &[]), &["/srv/app.conf:/srv/data/app.conf:ro"]);
@@ -55,11 +56,11 @@ fn a_migration_copies_them_and_a_refresh_updates_the_copies() {
     assert_says(&refused(&fixture, "refresh box", 1), &["/srv/data/app.conf", "in use", "migd restart box"]);
     assert_eq!(seen(), "3 3 3 3 new page tls");
     restart();
-    // An origin that is unchanged is mounted again, and one that has changed only after a restart.
+    // An origin that is unchanged is mounted again. For one that has changed, the job keeps a copy until it restarts.
     fixture.sh("A", "echo 4 >/srv/site/page");
-    assert_says(&expect(&fixture, "A", &["move", "box", "A"], 0), &["/srv/site on node A has changed"]);
+    migd(&fixture, "move box A", &[]);
     fixture.sh("A", "echo 4 >/srv/certs/key");
-    assert_eq!(seen(), "3 4 4 3 new page tls");
+    wait_until("the copy follows", || seen() == "4 4 4 3 new page tls");
     restart();
     fixture.sh("A", "echo 5 >/srv/site/page");
     assert_eq!(seen(), "5 4 4 5 new page tls");
@@ -87,12 +88,13 @@ fn a_start_reads_the_origin_or_else_the_latest_copy() {
     assert_eq!(seen(&fixture), "2 2");
 
     // A checkpoint keeps the copy that the job had.
-    fixture.sh("B", "echo 3 >/srv/file; sync");
     migd(&fixture, "checkpoint box -o", &[&fixture.path("saved")]);
+    fixture.lab.kill_daemon("B").unwrap();
+    fixture.sh("B", "echo 3 >/srv/file; sync");
+    fixture.lab.cut_power("B").unwrap();
     migd(&fixture, "restore --node A", &[&fixture.path("saved")]);
     assert_eq!(seen(&fixture), "2 2");
 
-    fixture.lab.cut_power("B").unwrap();
     migd(&fixture, "stop box", &[]);
     migd(&fixture, "cp box:/file", &[&fixture.path("copied")]);
     assert_eq!(fixture.sh("A", &format!("cat {}", fixture.path("copied"))), "2\n");
@@ -100,8 +102,8 @@ fn a_start_reads_the_origin_or_else_the_latest_copy() {
     assert_eq!(seen(&fixture), "2 2");
     assert_says(&refused(&fixture, "refresh box", 1), &["can't refresh", "on node B"]);
     fixture.reboot("B");
-    wait_until("the origin is read", || fixture.try_migd("A", &["refresh", "box"]).status.success());
-    assert_eq!(seen(&fixture), "2 3");
+    wait_until("the origin is read", || seen(&fixture) == "2 3");
+    assert!(!migd(&fixture, "inspect box", &[]).contains("earlier copy"));
 }
 
 #[test]

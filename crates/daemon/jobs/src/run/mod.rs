@@ -15,6 +15,7 @@
 //! | [`signals`] | `migd kill` |
 //! | [`live_settings`] | changes a running job's limits and network policy |
 //! | [`refresh`] | gives a running job the present content of its binds |
+//! | [`follow`] | does that whenever an origin changes |
 //! | [`addressed_sends`] | reports a job that needs the kernel TCP engine |
 //! | [`retention`] | removes the oldest exited jobs |
 
@@ -23,6 +24,7 @@ pub mod adopt;
 pub mod containers;
 pub mod driver;
 pub mod failover_options;
+pub mod follow;
 pub mod launch;
 pub(crate) mod lease;
 pub(crate) mod live_settings;

@@ -139,7 +139,7 @@ async fn update(node: &Arc<JobContext>, job: &LocalJob, comparison: Comparison) 
 }
 
 /// The relative paths of the targets below `outer`.
-fn inside(targets: &[String], outer: &str) -> Vec<PathBuf> {
+pub(super) fn inside(targets: &[String], outer: &str) -> Vec<PathBuf> {
     let inner = targets.iter().filter_map(|target| Path::new(target).strip_prefix(outer).ok());
     inner.filter(|path| !path.as_os_str().is_empty()).map(Path::to_owned).collect()
 }
@@ -170,7 +170,7 @@ async fn update_bind(
             return Ok(());
         }
         let mount_points = Vec::from_iter(mount_points.iter().map(|point| to.join(point)));
-        merge::merge(&from, &to, &mount_points).map_err(|source| StorageError::File {
+        merge::merge(&from, &to, &mount_points, &|_| true).map_err(|source| StorageError::File {
             side: Side::Local,
             path: to,
             source,
@@ -181,7 +181,7 @@ async fn update_bind(
 }
 
 /// Saves the job's binds with their sources and spares.
-async fn record(node: &Arc<JobContext>, job: &LocalJob, storage: JobStorage) -> Result<(), ApiError> {
+pub(super) async fn record(node: &Arc<JobContext>, job: &LocalJob, storage: JobStorage) -> Result<(), ApiError> {
     let read = blocking(&node.storage, move |node| {
         let source =
             |(mount, bind): (&Mount<Source>, &Bind)| Some(mount.with(mounts::of_bind(&node.volumes, bind).ok()?));

@@ -28,7 +28,7 @@ use super::protocol::backup::{BackupQuery, BackupResponse, StoreProbe};
 use super::protocol::monitor::{Page, Position};
 use super::protocol::paths::{Nonce, ProbeKind};
 use super::protocol::placement::{self, PlacementQuery};
-use super::protocol::storage::{Deletion, KeptCopy, Options, SentBind, Verdict};
+use super::protocol::storage::{BindChanges, Deletion, KeptCopy, Options, OriginState, SentBind, Verdict};
 use super::protocol::{
     Admission, Arriving, Begun, EchoProbe, EtcdEndpoint, GatewayHealth, MoveOffer, NodeProperties, OfferResponse, Pong,
     RestoreRecord, StoreRequest, jobs,
@@ -225,6 +225,10 @@ requests!(enum BindRequest in PeerRequest::Bind {
     /// Sends the bind's copy on that node, or else its origin, to a new scratch directory of the requesting node,
     /// unless it has this fingerprint.
     SendBind { bind: Box<Bind>, to: NodeAddress, copy: String, fingerprint: Option<u64> } -> SentBind,
+    /// That node, the origin, sends the entries in which it differs from the bind's copy to a new scratch directory of the
+    /// requesting node, unless it is still in the `known` state. `modified_ms` is the mtime of the bind's copy.
+    SendBindChanges { bind: Box<Bind>, to: NodeAddress, copy: String, known: Option<OriginState>, modified_ms: u64 }
+        -> BindChanges,
     /// The name of that node's latest copy.
     FindBind(bind: Box<Bind>) -> Option<String>,
     /// That node gets copies of a job's read-only binds from the requesting node.

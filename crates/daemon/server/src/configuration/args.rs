@@ -98,8 +98,9 @@ pub struct Args {
     /// spans several subnets [default: the subnet of the cluster's first node]
     #[arg(long = "entry-subnet", alias = "entry", value_name = "SUBNET")]
     pub entry: Option<IpNet>,
-    /// Memory limit of the daemon, not counting its jobs, in bytes or with a suffix such as 512M or 2G. Takes effect
-    /// only in a systemd service with cgroup delegation (systemd 254 or later)
+    /// Memory limit of the daemon, not counting its jobs, in bytes or with a suffix such as 512M or 2G. A migration of
+    /// more files than fit is refused. The kernel enforces it only in a systemd service with cgroup delegation (systemd 254
+    /// or later)
     #[arg(long, value_name = "SIZE", default_value = "1G", value_parser = parse_size)]
     pub memory_max: u64,
     /// Level of the log on standard error: off, error, warn, info, debug or trace

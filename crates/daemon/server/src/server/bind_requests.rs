@@ -4,9 +4,11 @@ use std::io;
 use std::sync::Arc;
 
 use daemon_node::peer::PeerStream;
-use daemon_node::peer::request::{BindRequest, FindBind, KeepBinds, ReclaimFile, ReturnFile, SendBind, WriteBack};
+use daemon_node::peer::request::{
+    BindRequest, FindBind, KeepBinds, ReclaimFile, ReturnFile, SendBind, SendBindChanges, WriteBack,
+};
 use daemon_node::task::boxed;
-use daemon_storage::binds::{transfer, write_back};
+use daemon_storage::binds::{changes, transfer, write_back};
 use daemon_storage::context::StorageContext;
 
 #[boxed]
@@ -14,6 +16,10 @@ pub async fn serve(node: &Arc<StorageContext>, stream: &mut PeerStream, request:
     match request {
         BindRequest::SendBind { bind, to, copy, fingerprint } => {
             stream.reply::<SendBind>(transfer::send(node, SendBind { bind, to, copy, fingerprint }).await).await
+        }
+        BindRequest::SendBindChanges { bind, to, copy, known, modified_ms } => {
+            let request = SendBindChanges { bind, to, copy, known, modified_ms };
+            stream.reply::<SendBindChanges>(changes::send(node, request).await).await
         }
         BindRequest::FindBind(bind) => stream.reply::<FindBind>(transfer::find(node, *bind).await).await,
         BindRequest::KeepBinds { id, storage, from } => {

@@ -37,17 +37,17 @@ extends_node!(Daemon);
 
 impl Daemon {
     /// Builds the subsystems above `network`. `limits` are the defaults of migrations from this node.
-    pub fn new(network: NetworkContext, limits: RequestedLimits) -> Daemon {
+    pub fn new(network: NetworkContext, limits: RequestedLimits, memory_max: u64) -> Daemon {
         let (node, network) = (network.node.clone(), Arc::new(network));
         let load = Arc::new(LoadContext::new(node.clone(), network.uplinks().to_vec()));
         let placement = Arc::new(PlacementContext::new(load.clone()));
         let storage = Arc::new(StorageContext {
             node: node.clone(),
-            volumes: volumes::Storage::allowing_unreserved(
+            volumes: volumes::Storage::with_settings(
                 &node.name,
                 Path::new("/"),
                 &node.paths.volumes(),
-                network.options().unreserved_volumes,
+                volumes::StorageSettings { allows_unreserved: network.options().unreserved_volumes, memory_max },
             ),
             images: Default::default(),
             checkpoint_pauses: Default::default(),

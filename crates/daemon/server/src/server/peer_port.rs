@@ -298,7 +298,7 @@ fn refuse_impostor(certified: &str, request: &PeerRequest) -> Result<(), ApiErro
         | PeerRequest::SendVolume { to: from, .. }
         | PeerRequest::SendRecorded { to: from, .. }
         | PeerRequest::SendResults { to: from, .. }
-        | PeerRequest::Bind(BindRequest::SendBind { to: from, .. })
+        | PeerRequest::Bind(BindRequest::SendBind { to: from, .. } | BindRequest::SendBindChanges { to: from, .. })
         | PeerRequest::SendImage { to: from, .. }
         | PeerRequest::Compare { from, .. }
         | PeerRequest::Checkpoint { to: from, .. } => &from.name,

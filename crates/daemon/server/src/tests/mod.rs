@@ -147,6 +147,7 @@ impl TestCluster {
             enrollment,
             replicas: self.replicas,
             limits: api::RequestedLimits::default(),
+            memory_max: u64::MAX,
         };
         let machine = FakeMachine { name: name.into(), host: Arc::clone(&self.host) };
         let served = runtime.spawn(serve(settings, Arc::new(machine), Arc::default()));

@@ -63,7 +63,7 @@ impl<'a> Incoming<'a> {
         let root = self.open(&location)?.ok_or_else(|| self.failed("its new files were deleted"))?;
         let unpacked = volumes::archive::unpack_volume(&root, &mut self.session.input()?, from, inodes);
         unpacked.map_err(|error| self.explain(&error, &root))?;
-        root.set_mark(&self.volume.id, CopyState::Complete, &[]).map_err(|error| self.failed(error))
+        root.set_mark(&self.volume.id, CopyState::Complete, &Default::default()).map_err(|error| self.failed(error))
     }
 
     /// Records the managed volume with a transaction.
@@ -119,6 +119,7 @@ impl<'a> Incoming<'a> {
                 return Ok(Err(self.failed(gap.message(&node.name, volume)).hint("mount it")));
             }
             let Some(root) = node.volumes.open(&copies::location(volume))? else { return Ok(Ok(false)) };
+            root.reinstate()?;
             if root.status(&[])?.is_some_and(|it| it.is_mount_root) || !root.mount_points()?.is_empty() {
                 let cause =
                     format!("{} is or contains a mount point, so it can't be replaced in one step", volume.name());

@@ -9,15 +9,16 @@ use std::sync::{Arc, LazyLock};
 
 use api::{ApiError, ErrorKind, RunRequest, User, unix_ms};
 use cluster_addr::{StoredVolume, VolumeKind, VolumeRecord};
-use daemon_node::ids;
 use daemon_node::node::Node;
 use daemon_node::task::boxed;
+use daemon_node::{ids, obstacles};
 use host::text::ShellWord;
 use tokio::sync::watch;
 use volumes::{CopyState, Mark};
 
 use crate::context::StorageContext;
 use crate::copies::records::{list, refuse_if_used, user_of};
+use crate::files::paths;
 use crate::upkeep::{staleness, unclaimed};
 use crate::{blocking, copies};
 
@@ -178,13 +179,14 @@ pub async fn stale_copies(
         let marked = |path: &Path| {
             let (depth, mark) = node.volumes.look_up(path).ok()?.mark?;
             let root: PathBuf = path.components().take(depth + 1).collect();
-            (root.is_dir() && (mark.state != CopyState::Complete || stale.contains(&root))).then_some(root)
+            (node.volumes.place_of(&root).is_dir() && (mark.state != CopyState::Complete || stale.contains(&root)))
+                .then_some(root)
         };
         // An argument on a file server that doesn't respond must not hang the start. A stale volume there is hidden all
         // the same.
         let remote = volumes::remote_mounts().unwrap_or_default();
         let local = named.into_iter().filter(|path| !remote.iter().any(|mount| path.starts_with(mount)));
-        let named = local.filter_map(|path| path.ancestors().find_map(|above| above.canonicalize().ok()));
+        let named = local.filter_map(|path| paths::canonical(path.to_str()?).ok().map(PathBuf::from));
         let used =
             named.filter(|path| !mounts.iter().any(|mount| path.starts_with(mount))).find_map(|path| marked(&path));
         Ok((stale, used))
@@ -193,7 +195,7 @@ pub async fn stale_copies(
     let Some(used) = used else { return Ok(stale) };
     let message = format!("{} on node {} is a stale copy of a volume", used.display(), node.name);
     Err(ApiError::new(ErrorKind::Conflict, message)
-        .hint(format!("to get the current copy first, add: -v {}", ShellWord(&used))))
+        .hint(format!("a job gets the current copy if it is created with: migd run -v {}", ShellWord(&used))))
 }
 
 /// The volumes that have this path, and the directory's mark.
@@ -228,7 +230,12 @@ fn take_own(node: &Node, volumes: &mut Vec<StoredVolume>, mark: Option<&Mark>) -
 }
 
 /// Refuses a stale or partial copy whose volume has no record, such as one left by a job of release 0.2.
-fn refuse_orphan(node: &Node, path: &str, mark: Option<&Mark>, allow_stale_ms: Option<u64>) -> Result<(), ApiError> {
+fn refuse_orphan(
+    node: &StorageContext,
+    path: &str,
+    mark: Option<&Mark>,
+    allow_stale_ms: Option<u64>,
+) -> Result<(), ApiError> {
     let Some(mark) = mark.filter(|mark| mark.state != CopyState::Complete) else { return Ok(()) };
     let since_ms = mark.current_at().filter(|_| mark.state == CopyState::Stale).map(volumes::Time::unix_ms);
     if staleness::is_allowed(since_ms, allow_stale_ms) {
@@ -244,8 +251,8 @@ fn refuse_orphan(node: &Node, path: &str, mark: Option<&Mark>, allow_stale_ms: O
     Err(ApiError::new(ErrorKind::Conflict, format!("{path} has moved to another node, and {state}")).hint(hint))
 }
 
-pub(crate) fn move_away(node: &Node, path: &str) -> String {
-    format!("move it away on node {1}: mv {0} {0}.old", ShellWord(path), node.name)
+pub(crate) fn move_away(node: &StorageContext, path: &str) -> String {
+    format!("move it away on node {}: {}", node.name, obstacles::move_away(&node.volumes.place_of(Path::new(path))))
 }
 
 /// The record of a new volume, which the store doesn't have yet.

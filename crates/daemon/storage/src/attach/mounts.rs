@@ -151,13 +151,14 @@ pub(crate) fn of_alias(directory: &str, alias: &Alias) -> Result<NodeSource, Api
     Ok(NodeSource::Bind(path))
 }
 
-/// Hides stale copies from a job, behind a read-only directory in `volumes` with a notice.
+/// Hides stale copies from a job, behind a read-only directory in `volumes` with a notice. A retired one needs none.
 ///
 /// # Errors
 /// If that directory can't be made.
 pub fn hide(prepared: &mut Prepared, volumes: &Path, stale: &[PathBuf]) -> std::io::Result<()> {
-    let is_visible =
-        |path: &&PathBuf| !prepared.file.storage.mounts.iter().any(|mount| path.starts_with(&mount.target));
+    let is_visible = |path: &&PathBuf| {
+        path.exists() && !prepared.file.storage.mounts.iter().any(|mount| path.starts_with(&mount.target))
+    };
     let targets: Vec<&str> = stale.iter().filter(is_visible).filter_map(|path| path.to_str()).collect();
     if targets.is_empty() {
         return Ok(());

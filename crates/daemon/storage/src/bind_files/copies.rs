@@ -70,7 +70,8 @@ pub(crate) fn newest<T>(items: impl IntoIterator<Item = T>, name: fn(&T) -> &str
 pub(crate) fn fingerprint(storage: &Storage, bind: &Bind) -> Option<u64> {
     let source = super::source(storage, bind).ok()?.canonicalize().ok()?;
     let ((directory, selection), mut hasher) = (super::tree(bind, &source), DefaultHasher::new());
-    for Item { path, status, .. } in storage.open(&Location::directory(directory)).ok()??.scan(&selection).ok()? {
+    for Item { path, status, .. } in storage.open(&Location::directory(directory)).ok()??.scan(&selection).ok()?.iter()
+    {
         let version = (status.kind != FileKind::Directory).then_some((status.size, status.modified));
         (path, status.uid, status.gid, status.mode, version).hash(&mut hasher);
     }

@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 
 use volumes::Digest;
 
-/// Makes the directory `old` equal to `new`, from which it takes the entries. The job's `mount_points` in it stay.
+/// Makes the directory `old` equal to `new`, from which it takes the entries. The job's `mount_points` in it stay, and
+/// so do the entries that `new` lacks unless `is_removed` holds for their paths.
 ///
 /// # Errors
 /// As rename(2).
-pub fn merge(new: &Path, old: &Path, mount_points: &[PathBuf]) -> io::Result<()> {
+pub fn merge(new: &Path, old: &Path, mount_points: &[PathBuf], is_removed: &dyn Fn(&Path) -> bool) -> io::Result<()> {
     let model = new.metadata()?;
     let mut entries = fs::read_dir(new)?
         .map(|entry| Ok((entry.as_ref().map_err(io::Error::kind)?.metadata()?, entry?.file_name())))
@@ -26,7 +27,7 @@ pub fn merge(new: &Path, old: &Path, mount_points: &[PathBuf]) -> io::Result<()>
         let (from, to) = (new.join(name), old.join(name));
         match to.symlink_metadata() {
             _ if mount_points.contains(&to) => {}
-            Ok(had) if had.is_dir() && found.is_dir() => merge(&from, &to, mount_points)?,
+            Ok(had) if had.is_dir() && found.is_dir() => merge(&from, &to, mount_points, is_removed)?,
             Ok(had) if had.is_file() && is_equal((&from, found), (&to, &had))? => {}
             Ok(had) if had.is_dir() || found.is_dir() => {
                 remove(&to, mount_points).and_then(|()| fs::rename(from, to))?
@@ -36,7 +37,7 @@ pub fn merge(new: &Path, old: &Path, mount_points: &[PathBuf]) -> io::Result<()>
     }
     let names = BTreeSet::from_iter(entries.into_iter().map(|(_, name)| name));
     for entry in fs::read_dir(old)?.collect::<io::Result<Vec<_>>>()? {
-        if !names.contains(&entry.file_name()) {
+        if !names.contains(&entry.file_name()) && is_removed(&entry.path()) {
             remove(&entry.path(), mount_points)?;
         }
     }
@@ -104,7 +105,7 @@ mod tests {
         );
         let (old, before) = (top.path().join("old"), shell("stat -c %i old old/same"));
         let opened = File::open(old.join("edited")).unwrap();
-        merge(&top.path().join("new"), &old, &[old.join("gone/point")]).unwrap();
+        merge(&top.path().join("new"), &old, &[old.join("gone/point")], &|_| true).unwrap();
         assert_eq!(shell("stat -c %i old old/same"), before);
         assert_eq!([io::read_to_string(opened).unwrap(), shell("cat old/edited")], ["a\n", "b\n"]);
         let listed = shell("cd old; find . -mindepth 1 -printf '%P:%y\\n' | sort | xargs");

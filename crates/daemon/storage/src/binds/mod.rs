@@ -6,6 +6,7 @@
 //! | [`provide`] | finds the origin or a copy, for a start |
 //! | [`transfer`] | copies a bind to another node, outside a migration |
 //! | [`sweep`] | deletes the copies of removed jobs, and repeats write-backs |
+//! | [`changes`] | brings an origin's changes to a copy that a job uses |
 //! | [`merge`] | updates a copy that a job uses |
 //! | [`write_back`] | returns a writable file to its origin |
 //! | [`spares`] | the copies of small files in a container's definition |
@@ -19,6 +20,7 @@
 //! * The copy of a writable file is deleted only when the origin, or a file beside it, has its content.
 //! * A write-back overwrites the origin only during the [loan](crate::bind_files::loan) to which its copy belongs.
 
+pub mod changes;
 pub mod classify;
 mod crash;
 pub mod merge;

@@ -75,6 +75,8 @@ pub struct Transfers {
     fetches: Mutex<HashMap<String, (String, Weak<AtomicU64>)>>,
     /// Wakes [`crate::binds::sweep`].
     pub job_removed: Notify,
+    /// Wakes [`crate::upkeep::retirement`].
+    pub ended: Notify,
 }
 
 impl Transfers {

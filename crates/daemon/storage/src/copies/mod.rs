@@ -110,7 +110,8 @@ pub(crate) fn has_old_directory(storage: &Storage, node: &str, volume: &VolumeRe
 pub(crate) fn adopt(storage: &Storage, volume: &VolumeRecord, root: &Root) -> Result<()> {
     let mark = root.mark()?.filter(|mark| mark.owner == volume.id);
     if mark.as_ref().is_some_and(|mark| mark.state == CopyState::Complete) {
-        return Ok(());
+        // The daemon may have been killed right after the marking.
+        return root.reinstate();
     }
     let items = root.scan(&Selection::all())?;
     if mark.is_none() && root.image().is_none() {

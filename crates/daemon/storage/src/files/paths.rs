@@ -86,7 +86,7 @@ pub(crate) fn source_path(paths: &StatePaths, text: &str) -> Result<String, ApiE
     }
 }
 
-/// An absolute path with the symbolic links of its existing part resolved.
+/// An absolute path with the symbolic links of its existing part resolved, and with the usual names of retired directories.
 pub(crate) fn canonical(text: &str) -> Result<String, ApiError> {
     let path = Path::new(text);
     let existing =
@@ -94,6 +94,7 @@ pub(crate) fn canonical(text: &str) -> Result<String, ApiError> {
     let resolved = existing
         .filter(|(_, rest)| path.is_absolute() && rest.components().all(|part| matches!(part, Component::Normal(_))));
     let resolved: Option<PathBuf> = resolved.map(|(above, rest)| above.components().chain(rest.components()).collect());
+    let resolved = resolved.map(|path| volumes::unretired(&path));
     let resolved = resolved.and_then(|path| path.into_os_string().into_string().ok());
     let resolved = resolved.ok_or_else(|| invalid(format!("{text:?} is not an absolute path of a directory")))?;
     if resolved == "/" || ["/proc", "/sys", "/dev"].iter().any(|kernels| Path::new(&resolved).starts_with(kernels)) {

@@ -38,11 +38,6 @@ impl Planner {
                 *bind = bind.origin();
                 return Ok(true);
             }
-            None if bind.is_on(&node) => {
-                let (target, job) = (target.display(), &self.job.participants.job);
-                self.notes
-                    .push(format!("{bind} has changed; the job keeps its copy at {target} until: migd restart {job}"));
-            }
             None => {}
         }
         bind_files::plan(&mut self.transfer, bind, &source, &name)?;

@@ -123,7 +123,8 @@ impl Planner {
     /// doesn't have.
     fn first_left_behind(&mut self, directory: &Path, owner: u32) -> Result<Option<PathBuf>> {
         let Some(root) = self.node.open(&Location::directory(directory))? else { return Ok(None) };
-        let files = root.scan(&Selection::all())?.into_iter().map(|item| (root.shown(&item.path), item.status));
+        let items = root.scan(&Selection::all())?;
+        let files = items.iter().map(|item| (root.shown(&item.path), item.status));
         let is_closed = |file: &Path| !self.held.contains_key(file) && !self.plan.covers(file);
         let mut files: Vec<_> =
             files.filter(|(file, status)| is_closed(file) && self.is_jobs_data(file, status, owner)).collect();

@@ -267,7 +267,7 @@ impl Planner {
             return Ok(true);
         }
         let is_plain = !theirs.is_diverted && !is_in_volume && status.kind == FileKind::Regular && status.links == 1;
-        Ok(is_plain && (!status.holds_data() || self.is_equal(entry)?) && self.transfer.find_user([&status])?.is_none())
+        Ok(is_plain && (!status.holds_data() || self.is_equal(entry)?) && self.transfer.find_user([status])?.is_none())
     }
 
     /// The restore binds the socket; its directory must exist, and no other program may have the name.
@@ -290,7 +290,7 @@ impl Planner {
     /// A FIFO, or a special file that the job holds by its path only.
     fn settle_special(&mut self, UnsharedPath { path, usage, ours, theirs, .. }: &UnsharedPath) -> Result<()> {
         let Some(status) = theirs.status else { return self.ensure(path, theirs) };
-        if status.kind != ours.kind || *usage == Usage::Fifo && self.transfer.find_user([&status])?.is_some() {
+        if status.kind != ours.kind || *usage == Usage::Fifo && self.transfer.find_user([status])?.is_some() {
             self.reasons.push(Reason::PathTaken { path: path.clone(), is_temporary: paths::is_temporary(path) });
         } else if *usage == Usage::Fifo {
             self.transfer.note_file(path, true);

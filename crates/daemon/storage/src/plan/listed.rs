@@ -84,7 +84,7 @@ impl Planner {
             self.transfer.add_versions(&page.versions);
             self.transfer.add_relinked(&std::mem::take(&mut page.relinked));
             if purpose.moves_job() && !page.is_empty() {
-                self.transfer.extend_record(page.encode());
+                self.transfer.extend_record(&page);
             }
             gap = page.gap.or(gap.take());
         });

@@ -8,10 +8,10 @@ use api::{ApiError, ErrorKind, JobId};
 use cluster_addr::VolumeRecord;
 use daemon_node::node::Node;
 use daemon_node::node::registry::Phase;
+use daemon_node::obstacles;
 use daemon_node::peer::PeerStream;
 use daemon_node::peer::protocol::Arriving;
 use daemon_node::task::boxed;
-use host::text::ShellWord;
 use lifecycle::copies::Refusal;
 use tokio::time::Instant;
 use volumes::transfer::Undecided;
@@ -43,7 +43,11 @@ pub async fn take(node: &Arc<StorageContext>, mut stream: PeerStream, arriving: 
     }
     let (link, storage) = (accept(stream).await?, Arc::clone(&node.volumes));
     let served = tokio::task::spawn_blocking(move || volumes::transfer::serve(link, &storage)).await;
-    conclude(node, served.map_err(io::Error::other)?, &arriving).await
+    let concluded = conclude(node, served.map_err(io::Error::other)?, &arriving).await;
+    node.transfers.ended.notify_one();
+    // The lists of a large tree have left many small holes.
+    tokio::task::spawn_blocking(sys::heap::trim);
+    concluded
 }
 
 /// Waits until nothing that earlier transfers have left stands in the way of a job's files.
@@ -114,7 +118,8 @@ async fn admit(node: &Arc<StorageContext>, volume: &VolumeRecord, job: Option<Jo
             let message = format!("the copy of {name} on node {own} has writes of another run, and is not overwritten");
             Err(ApiError::new(ErrorKind::Conflict, message).hint(match volume.directory() {
                 Some(path) => {
-                    format!("to set that data aside, run on node {own}: mv {0} {0}.old", ShellWord(path))
+                    let command = obstacles::move_away(&node.volumes.place_of(path.as_ref()));
+                    format!("to set that data aside, run on node {own}: {command}")
                 }
                 None => format!("to discard that copy: migd volume prune --diverged {name}"),
             }))

@@ -160,6 +160,7 @@ impl FileTransfer {
         let _ =
             tokio::task::spawn_blocking(move || planner.lock().unwrap_or_else(PoisonError::into_inner).take().map(end))
                 .await;
+        self.node.transfers.ended.notify_one();
         // The lists of a large tree have left many small holes.
         tokio::task::spawn_blocking(sys::heap::trim);
     }

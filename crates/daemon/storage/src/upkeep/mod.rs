@@ -10,6 +10,7 @@
 //! | [`registration`] | enters this node's volumes in a restored store |
 //! | [`leaving`] | marks a copy as stale after an interrupted transfer |
 //! | [`unclaimed`] | unmarks a directory after an interrupted start |
+//! | [`retirement`] | takes the directories that have left from their paths |
 //! | [`crashes`] | the copies whose timestamps may hide a job's last writes |
 //! | [`superseded`] | sets aside the newer copies of a job that has failed over |
 //! | [`replaced`] | keeps the data from before an import |
@@ -20,6 +21,7 @@ pub(crate) mod own_copy;
 pub mod registration;
 pub(crate) mod replaced;
 pub mod resize;
+pub mod retirement;
 pub mod staleness;
 pub mod superseded;
 pub mod survey;

@@ -66,7 +66,7 @@ pub(crate) fn examine(node: &StorageContext, volume: &VolumeRecord, scan: Scan) 
     } else if scan == Scan::Always || scan == Scan::UnlessCurrent && !copy.is_current(&record) {
         // A copy that can't be marked has never been the target of a transfer.
         copy.is_modified = match own {
-            Some(mark) => mark.first_change(&[], &root.scan(&Selection::all())?).is_some(),
+            Some(mark) => mark.first_change(&[], root.scan(&Selection::all())?.iter()).is_some(),
             None => record.is_here,
         };
         copy.is_altered = root.is_altered(&volume.id)?;
@@ -88,7 +88,7 @@ pub(crate) fn view(node: &StorageContext, volume: &VolumeRecord, copy: &VolumeCo
         Relation::Partial => CopyStatus::Partial,
     };
     let since_ms = copy.complete_until_ms(&record).filter(|_| state != CopyStatus::Current);
-    let path = node.volumes.path(&location(volume))?.display().to_string();
+    let path = node.volumes.place_of(&node.volumes.path(&location(volume))?).display().to_string();
     let mut view = CopyView::new(node.name.clone(), state, path, since_ms);
     view.altered = copy.is_altered;
     view.sending = node.transfers.progress_of(&volume.id);
@@ -151,7 +151,7 @@ pub(crate) fn delete(
             Verdict::Deleted(_) => {
                 if !is_image {
                     // After a power failure, the remaining files must not pass for a consistent copy.
-                    root.set_mark(&volume.id, CopyState::Partial, &[])?;
+                    root.set_mark(&volume.id, CopyState::Partial, &Default::default())?;
                 }
                 drop(root);
                 storage.delete(&location, &own)?;

@@ -189,7 +189,7 @@ fn detach(storage: &Storage, volume: &VolumeRecord, kept: &VolumeRecord) -> Resu
 
 /// Durably gives the image or directory of one volume to another.
 pub(crate) fn rename(storage: &Storage, from: &VolumeRecord, to: &VolumeRecord) -> Result<(), StorageError> {
-    let (from, to) = (storage.path(&copies::location(from))?, storage.path(&copies::location(to))?);
+    let (from, to) = (storage.place_of(&storage.path(&copies::location(from))?), storage.path(&copies::location(to))?);
     volumes::overriding_flags(&[&from], || fs::rename(&from, &to))
         .and_then(|()| durable::sync_entry(&to))
         .map_err(|error| failure(&from, error))

@@ -5,10 +5,9 @@
 //! source's version from when the directory became a volume, or the target's disk was cloned after the file's last
 //! change.
 
-use std::collections::HashMap;
-
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::files::listing::Listing;
 use crate::files::scan::Item;
 use crate::files::status::{Status, Time};
 
@@ -18,26 +17,25 @@ pub struct Baseline(Vec<u64>);
 
 impl Baseline {
     /// Records the current versions of a tree's files.
-    pub fn of(items: &[Item]) -> Baseline {
-        let mut versions: Vec<_> = items.iter().filter(|item| item.status.holds_data()).map(version).collect();
+    pub fn of(items: &Listing) -> Baseline {
+        let mut versions: Vec<_> =
+            items.iter().filter(|item| item.status.holds_data()).map(|it| version(&it)).collect();
         versions.sort_unstable();
         Baseline(versions)
     }
 
     /// Returns the non-empty files in `target` that are not known to be old versions of the volume's files, each with
     /// the status of the same path in `source`, the volume's current entries.
-    pub(crate) fn unexplained<'a>(
+    pub(crate) fn unexplained(
         &self,
-        source: &'a [Item],
-        target: &[&'a Item],
-    ) -> Vec<(&'a Item, Option<&'a Status>)> {
-        let source: HashMap<&[u8], &Status> = source.iter().map(|item| (&item.path[..], &item.status)).collect();
-        let pairs = || target.iter().map(|item| (*item, source.get(&item.path[..]).copied()));
-        let twins = pairs().filter(|(item, ours)| ours.is_some_and(|ours| is_clone(ours, &item.status)));
+        source: &Listing,
+        target: &Listing,
+    ) -> impl Iterator<Item = (Item, Option<Status>)> {
+        let twins = target.beside(source).filter(|(item, ours)| ours.is_some_and(|ours| is_clone(&ours, &item.status)));
         let cloned: Option<Time> = twins.map(|(item, _)| item.status.changed).max();
         let is_explained =
-            |item: &Item| Some(item.status.changed) <= cloned || self.0.binary_search(&version(item)).is_ok();
-        pairs().filter(|(item, _)| item.status.holds_data() && !is_explained(item)).collect()
+            move |item: &Item| Some(item.status.changed) <= cloned || self.0.binary_search(&version(item)).is_ok();
+        target.beside(source).filter(move |(item, _)| item.status.holds_data() && !is_explained(item))
     }
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
@@ -79,7 +77,8 @@ mod tests {
     /// Whether `twin`, which both nodes have, allows an older file that only the target has to be removed.
     fn explains(twin: Item) -> bool {
         let own = item("own", FileKind::Regular, Time(1, 1));
-        Baseline::default().unexplained(std::slice::from_ref(&twin), &[&twin, &own]).is_empty()
+        let (source, target) = (Listing::from_iter([twin.clone()]), Listing::from_iter([twin, own]));
+        Baseline::default().unexplained(&source, &target).next().is_none()
     }
 
     #[test]

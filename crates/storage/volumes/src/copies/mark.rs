@@ -103,9 +103,12 @@ impl Mark {
     /// entry's path.
     ///
     /// Entries that were only removed don't count: replacing the copy then loses nothing.
-    pub fn first_change<'a>(&self, root: &[u8], items: impl IntoIterator<Item = &'a Item>) -> Option<&'a Item> {
-        let since = self.since?;
-        items.into_iter().find(|Item { path, status }| match status.kind {
+    pub fn first_change(&self, root: &[u8], items: impl IntoIterator<Item = Item>) -> Option<Item> {
+        self.since.and_then(|_| items.into_iter().find(|item| self.is_change(root, item)))
+    }
+
+    fn is_change(&self, root: &[u8], Item { path, status }: &Item) -> bool {
+        self.since.is_some_and(|since| match status.kind {
             FileKind::Regular | FileKind::Symlink => status.changed >= since,
             // The directory was renamed into the copy, with all its content.
             FileKind::Directory => path != root && status.changed >= since && status.modified < since,
@@ -114,12 +117,11 @@ impl Mark {
     }
 
     /// All entries that [`Mark::first_change`] could return, and those beneath them. `items` are in the order of a walk.
-    pub(crate) fn changes<'a>(&self, root: &[u8], items: impl IntoIterator<Item = &'a Item>) -> Vec<&'a Item> {
-        let mut top: Option<&[u8]> = None;
-        let is_changed = |item: &&'a Item| {
-            top = top
-                .filter(|top| is_within(&item.path, top))
-                .or(self.first_change(root, [*item]).map(|it| &it.path[..]));
+    pub(crate) fn changes(&self, root: &[u8], items: impl IntoIterator<Item = Item>) -> Vec<Item> {
+        let mut top: Option<Vec<u8>> = None;
+        let is_changed = |item: &Item| {
+            let above = top.take().filter(|top| is_within(&item.path, top));
+            top = above.or_else(|| self.is_change(root, item).then(|| item.path.clone()));
             top.is_some()
         };
         items.into_iter().filter(is_changed).collect()

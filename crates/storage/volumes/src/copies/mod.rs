@@ -9,13 +9,17 @@
 //! | [`mark`] | the extended attribute that says whose copy a tree is, and whether it is complete |
 //! | [`seal`] | whether another program has changed a stale copy |
 //! | [`baseline`] | which files at a target are old versions of a volume's, and so may be replaced |
+//! | [`retirement`] | takes a stale directory from its path |
+//! | [`allowance`] | the memory that transfers may use |
 //! | [`provenance`] | which directories migd has created |
 
+pub(crate) mod allowance;
 pub(crate) mod baseline;
 pub(crate) mod locks;
 pub(crate) mod lookup;
 pub(crate) mod mark;
 pub(crate) mod provenance;
+pub(crate) mod retirement;
 pub(crate) mod root;
 pub(crate) mod seal;
 pub(crate) mod storage;

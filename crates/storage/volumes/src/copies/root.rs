@@ -14,6 +14,7 @@ use super::mark::{self, CopyState, Mark, Marker, Sealing};
 use crate::error::{At, Result, is_gone};
 use crate::files::content::Digest;
 use crate::files::flags;
+use crate::files::listing::Listing;
 use crate::files::mount_table::{self, Mount};
 use crate::files::scan::{self, Item, Selection};
 use crate::files::status::{FileKind, Status, Time};
@@ -34,15 +35,36 @@ impl Root {
     ///
     /// # Errors
     /// As readdir(3).
-    pub fn scan(&self, selection: &Selection) -> Result<Vec<Item>> {
-        scan::scan(&self.folder, selection)
+    pub fn scan(&self, selection: &Selection) -> Result<Listing> {
+        let mut items = Listing::default();
+        self.walk(selection, |item| {
+            items.push(item);
+            Ok(())
+        })?;
+        Ok(items)
     }
 
-    /// As [`Root::scan`], without the files that `migd cp` has yet to put in their places.
-    pub(crate) fn scan_settled(&self, selection: &Selection) -> Result<Vec<Item>> {
-        let mut items = self.scan(selection)?;
-        items.retain(|item| !item.is_staged());
-        Ok(items)
+    /// As [`Root::scan`], but passes each entry to `take` instead of keeping it.
+    ///
+    /// # Errors
+    /// As readdir(3), and that of `take`.
+    pub fn walk(&self, selection: &Selection, mut take: impl FnMut(Item) -> Result<()>) -> Result<()> {
+        scan::scan(&self.folder, selection, &mut take)
+    }
+
+    /// As [`Root::walk`], without the files that `migd cp` has yet to put in their places.
+    pub(crate) fn walk_settled(&self, selection: &Selection, mut take: impl FnMut(Item) -> Result<()>) -> Result<()> {
+        self.walk(selection, |item| if item.is_staged() { Ok(()) } else { take(item) })
+    }
+
+    /// The inode numbers and birth times of the entries.
+    pub(crate) fn birth_times(&self) -> Result<Vec<(u64, Time)>> {
+        let mut times = Vec::new();
+        self.walk_settled(&Selection::all(), |Item { status, .. }| {
+            times.extend(status.born.map(|born| (status.inode, born)));
+            Ok(())
+        })?;
+        Ok(times)
     }
 
     /// Removes the files that an interrupted `migd cp` has left. None may be under way.
@@ -50,7 +72,8 @@ impl Root {
     /// # Errors
     /// As unlink(2).
     pub fn remove_staged(&self) -> Result<()> {
-        let mut staged = self.scan(&Selection::all())?.into_iter().filter(Item::is_staged);
+        let items = self.scan(&Selection::all())?;
+        let mut staged = items.iter().filter(Item::is_staged);
         staged.try_for_each(|Item { path, .. }| self.folder.unlink(&path, false).at(|| self.shown(&path)))?;
         self.sync()
     }
@@ -65,11 +88,7 @@ impl Root {
 
     /// Gives the inodes of an image these birth times. None of its files may be open.
     pub(crate) fn set_birth_times(&mut self, mut times: Vec<(u64, Time)>) -> Result<()> {
-        let present: HashMap<_, _> = self
-            .scan(&Selection::all())?
-            .iter()
-            .filter_map(|item| Some((item.status.inode, item.status.born?)))
-            .collect();
+        let present = HashMap::<_, _>::from_iter(self.birth_times()?);
         times.retain(|(inode, time)| present.get(inode).is_some_and(|born| born != time));
         if let Some(image) = self.image.as_mut().filter(|_| !times.is_empty())
             && !image
@@ -116,9 +135,11 @@ impl Root {
     ///
     /// # Errors
     /// As setxattr(2): `Unsupported` on a file system without trusted attributes.
-    pub fn set_mark(&self, owner: &str, state: CopyState, items: &[Item]) -> Result<()> {
-        let inner = items.iter().filter(|item| !item.path.is_empty() && is_marked(item)).map(|item| &item.path[..]);
-        inner.chain([&[][..]]).try_for_each(|path| self.mark_at(path, owner, |it, file| it.set(file, state)))
+    pub fn set_mark(&self, owner: &str, state: CopyState, items: &Listing) -> Result<()> {
+        let inner = items.iter().filter(|item| !item.path.is_empty() && is_marked(item)).map(|item| item.path);
+        inner.chain([Vec::new()]).try_for_each(|path| self.mark_at(&path, owner, |it, file| it.set(file, state)))?;
+        // With its new mark, the tree can't be retired again.
+        self.reinstate()
     }
 
     /// Durably marks a copy of the volume `owner` as stale since an earlier time, in milliseconds since 1970.
@@ -126,8 +147,8 @@ impl Root {
     /// # Errors
     /// As [`Root::set_mark`].
     pub fn mark_stale_since(&self, owner: &str, since_ms: u64) -> Result<()> {
-        for Item { path, .. } in self.scan(&self.own_selection(owner)?)?.iter().rev().filter(|item| is_marked(item)) {
-            self.mark_at(path, owner, |marker, file| marker.backdate(file, since_ms))?;
+        for Item { path, .. } in self.scan(&self.own_selection(owner)?)?.iter().rev().filter(is_marked) {
+            self.mark_at(&path, owner, |marker, file| marker.backdate(file, since_ms))?;
         }
         Ok(())
     }
@@ -138,8 +159,8 @@ impl Root {
     /// As [`Root::set_mark`].
     pub fn mark_stale_unchanged(&self, owner: &str) -> Result<()> {
         let as_of = self.mark()?.and_then(|mark| mark.current_at()).unwrap_or(Time(0, 0));
-        for Item { path, .. } in self.scan(&self.own_selection(owner)?)?.iter().rev().filter(|item| is_marked(item)) {
-            self.mark_at(path, owner, |marker, file| marker.set_stale(file, as_of, Sealing::Sealed))?;
+        for Item { path, .. } in self.scan(&self.own_selection(owner)?)?.iter().rev().filter(is_marked) {
+            self.mark_at(&path, owner, |marker, file| marker.set_stale(file, as_of, Sealing::Sealed))?;
         }
         Ok(())
     }
@@ -161,11 +182,12 @@ impl Root {
     ///
     /// # Errors
     /// As removexattr(2).
-    pub fn remove_marks(&self, items: &[Item]) -> Result<()> {
-        for Item { path, .. } in items.iter().filter(|item| is_marked(item)) {
+    pub fn remove_marks(&self, items: &Listing) -> Result<()> {
+        self.reinstate()?;
+        for Item { path, .. } in items.iter().filter(is_marked) {
             let removed =
-                mark::open(&self.folder, path).and_then(|file| mark::remove(&file).and_then(|()| file.sync_all()));
-            removed.at(|| self.shown(path))?;
+                mark::open(&self.folder, &path).and_then(|file| mark::remove(&file).and_then(|()| file.sync_all()));
+            removed.at(|| self.shown(&path))?;
         }
         Ok(())
     }
@@ -210,7 +232,7 @@ impl Root {
     /// As [`Root::scan`].
     pub fn fingerprint(&self, selection: &Selection) -> Result<Digest> {
         let mut hasher = Xxh3::new();
-        for Item { path, status } in self.scan(selection)? {
+        for Item { path, status } in self.scan(selection)?.iter() {
             // A restore recreates sockets, which changes directory timestamps, so ignore both.
             let version = match status.kind {
                 FileKind::Regular | FileKind::Symlink => Some((status.size, status.modified)),
@@ -248,9 +270,13 @@ impl Root {
     /// # Errors
     /// As [`Root::scan`].
     pub fn find_user(&self) -> Result<Option<(PathBuf, User)>> {
-        let files = self.scan_settled(&Selection::all())?.into_iter().filter(|it| it.status.kind == FileKind::Regular);
-        let files: HashMap<_, _> = files.map(|item| ((item.status.device, item.status.inode), item.path)).collect();
-        Ok(users::find(&files.keys().copied().collect()).map(|user| (self.shown(&files[&user.file]), user)))
+        let items = self.scan(&Selection::all())?;
+        let files = || items.iter().filter(|item| item.status.kind == FileKind::Regular && !item.is_staged());
+        let user = users::find(&files().map(|item| (item.status.device, item.status.inode)).collect());
+        Ok(user.and_then(|user| {
+            let item = files().find(|item| (item.status.device, item.status.inode) == user.file)?;
+            Some((self.shown(&item.path), user))
+        }))
     }
 
     /// Removes all entries except mount points, excluded directories and their ancestors. Marks are removed last.
@@ -260,13 +286,13 @@ impl Root {
     pub fn clear(&self, selection: &Selection) -> Result<()> {
         let items = self.scan(selection)?;
         for Item { path, status } in items.iter().rev().filter(|item| !is_marked(item)) {
-            match self.folder.unlink(path, status.kind == FileKind::Directory) {
+            match self.folder.unlink(&path, status.kind == FileKind::Directory) {
                 Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty || is_gone(&error) => {}
-                removed => removed.at(|| self.shown(path))?,
+                removed => removed.at(|| self.shown(&path))?,
             }
         }
         for Item { path, .. } in items.iter().filter(|item| is_marked(item) && item.status.is_protected) {
-            mark::open(&self.folder, path).and_then(|file| flags::lift(&file)).at(|| self.shown(path))?;
+            mark::open(&self.folder, &path).and_then(|file| flags::lift(&file)).at(|| self.shown(&path))?;
         }
         self.remove_marks(&items)
     }

@@ -6,6 +6,7 @@
 use super::mark::{self, Mark};
 use super::root::{Root, is_marked};
 use crate::error::{At, Result};
+use crate::files::listing::Listing;
 use crate::files::scan::Item;
 use crate::files::status::{Status, Time};
 
@@ -35,11 +36,11 @@ impl Root {
 
 impl Seal {
     /// The seal that the marks of a tree with these entries record.
-    fn of_marks(root: &Root, items: &[Item], since: Time) -> Result<Seal> {
+    fn of_marks(root: &Root, items: &Listing, since: Time) -> Result<Seal> {
         let mut tops = Vec::new();
-        for Item { path, .. } in items.iter().filter(|item| is_marked(item)) {
-            let mark = Mark::read(&root.folder, path).at(|| root.shown(path))?;
-            tops.extend(mark.and_then(|mark| mark.seal).map(|digest| (path.clone(), digest)));
+        for Item { path, .. } in items.iter().filter(is_marked) {
+            let mark = Mark::read(&root.folder, &path).at(|| root.shown(&path))?;
+            tops.extend(mark.and_then(|mark| mark.seal).map(|digest| (path, digest)));
         }
         Ok(Seal { since, tops })
     }
@@ -56,9 +57,9 @@ impl Seal {
     }
 
     /// The path of an entry that has changed, or whose entries have.
-    pub fn first_breach(&self, root: &Root, items: &[Item]) -> Result<Option<Vec<u8>>> {
+    pub fn first_breach(&self, root: &Root, items: &Listing) -> Result<Option<Vec<u8>>> {
         if let Some(item) = items.iter().rev().find(|item| !is_marked(item) && self.is_broken_by(&item.status)) {
-            return Ok(Some(item.path.clone()));
+            return Ok(Some(item.path));
         }
         for (path, digest) in &self.tops {
             if digest_at(root, path)? != *digest {

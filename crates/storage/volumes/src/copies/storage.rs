@@ -14,10 +14,12 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use sys::namespaces::mounts;
 
+use super::allowance::Allowance;
 use super::baseline::Baseline;
 use super::locks::{Lock, Locks, Writer};
 use super::lookup::{self, Lookup, Space};
 use super::mark::{self, CopyState};
+use super::retirement;
 use super::root::Root;
 use crate::error::{At, Result, is_gone};
 use crate::files::content::Digest;
@@ -60,22 +62,38 @@ pub struct Storage {
     locks: Arc<Locks>,
     mounting: Mutex<()>,
     allows_unreserved: bool,
+    pub(crate) memory: Arc<Allowance>,
     /// Counts the occasions on which a transfer may have come to rely on a file that another has copied.
     pub(crate) inspections: AtomicU64,
+}
+
+/// The parts of a daemon's configuration that concern its [`Storage`].
+#[derive(Debug, Clone, Copy)]
+pub struct StorageSettings {
+    /// Whether images are also created on a disk that can't reserve space for them.
+    pub allows_unreserved: bool,
+    /// The daemon's memory limit in bytes. A transfer that would exceed it fails while it is planned.
+    pub memory_max: u64,
 }
 
 impl Storage {
     /// Creates the storage of `node`. Absolute paths are resolved beneath `root`. Images, baselines and scratch
     /// directories are kept in `directory`.
     pub fn new(node: &str, root: &Path, directory: &Path) -> Arc<Storage> {
-        Storage::allowing_unreserved(node, root, directory, false)
+        Storage::with_settings(
+            node,
+            root,
+            directory,
+            StorageSettings { allows_unreserved: false, memory_max: u64::MAX },
+        )
     }
 
-    /// As [`Storage::new`]. If it `allows_unreserved`, it also creates images on a disk that can't reserve space for them.
-    pub fn allowing_unreserved(node: &str, root: &Path, directory: &Path, allows_unreserved: bool) -> Arc<Storage> {
+    /// As [`Storage::new`].
+    pub fn with_settings(node: &str, root: &Path, directory: &Path, settings: StorageSettings) -> Arc<Storage> {
         let (node, root, directory) = (node.to_owned(), root.to_owned(), directory.to_owned());
+        let (allows_unreserved, memory) = (settings.allows_unreserved, Allowance::new(settings.memory_max));
         let (locks, mounting, inspections) = Default::default();
-        Arc::new(Storage { node, root, directory, locks, mounting, allows_unreserved, inspections })
+        Arc::new(Storage { node, root, directory, locks, mounting, allows_unreserved, memory, inspections })
     }
 
     /// Fails if a new image couldn't keep its writes on a full disk.
@@ -183,7 +201,12 @@ impl Storage {
     pub fn open(&self, location: &Location) -> Result<Option<Root>> {
         let path = self.path(location)?;
         let opened = match location {
-            Location::Directory(_) => self.top()?.descend(relative(&path)).map(|folder| (folder, None)),
+            Location::Directory(_) => {
+                let top = self.top()?;
+                let place = retirement::find(&top, relative(&path));
+                let opened = top.open_beneath(place.as_deref().unwrap_or(relative(&path)), OFlags::DIRECTORY, 0);
+                opened.map(|folder| (DirHandle::of(folder, top.shown(relative(&path))), None))
+            }
             Location::Scratch(_) => File::open(&path).map(|file| (DirHandle::of(file.into(), path.clone()), None)),
             Location::Image(_) if !path.exists() => return Ok(None),
             Location::Image(spec) => {

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | [`tree`] | access that is confined to a directory, and follows no symbolic link |
 //! | [`scan`] | walks a tree |
+//! | [`listing`] | its entries, compressed |
 //! | [`by_inode`] | finds a file by its inode number |
 //! | [`status`] | a file's type, size and times |
 //! | [`metadata`] | its owner, mode and extended attributes |
@@ -21,6 +22,7 @@ pub(crate) mod by_inode;
 pub(crate) mod content;
 pub(crate) mod flags;
 pub(crate) mod leases;
+pub(crate) mod listing;
 pub(crate) mod metadata;
 pub(crate) mod mount_table;
 pub(crate) mod ranges;

@@ -53,26 +53,28 @@ impl Selection {
     }
 }
 
+/// Takes the entries of a walk. Its error ends that.
+pub(crate) type Sink<'a> = &'a mut dyn FnMut(Item) -> Result<()>;
+
 /// Lists a tree, each directory before its content. Entries that vanish during the scan are skipped.
-pub(crate) fn scan(folder: &DirHandle, selection: &Selection) -> Result<Vec<Item>> {
-    let mut items = Vec::new();
+pub(crate) fn scan(folder: &DirHandle, selection: &Selection, take: Sink<'_>) -> Result<()> {
     match selection {
         Selection::Files(names) => {
             for name in names {
                 let status = folder.open_parent(name).and_then(|(directory, name)| present(directory.as_fd(), name));
                 let status = status.at(|| folder.shown(name))?.filter(|status| status.kind == FileKind::Regular);
-                items.extend(status.map(|status| Item { path: name.to_vec(), status }));
+                status.map_or(Ok(()), |status| take(Item { path: name.to_vec(), status }))?;
             }
         }
         Selection::AllExcept(skipped) => {
             let status = Status::of(folder).at(|| folder.shown(&[]))?;
-            items.push(Item { path: Vec::new(), status });
-            let mut walk = Walk { folder, skipped, items: &mut items };
+            take(Item { path: Vec::new(), status })?;
+            let mut walk = Walk { folder, skipped, take };
             let top = walk.enter(folder.as_fd(), b".", Vec::new(), &status)?;
             walk.descend(top)?;
         }
     }
-    Ok(items)
+    Ok(())
 }
 
 /// Lists one entry of a whole tree and everything beneath it, as [`scan`] would. It has this `name` in `directory`.
@@ -85,7 +87,11 @@ pub(crate) fn subtree(
     let mut items = Vec::new();
     let Selection::AllExcept(skipped) = selection else { return Ok(items) };
     let is_in_mount_root = Status::of(directory).at(|| folder.shown(path))?.is_mount_root;
-    let mut walk = Walk { folder, skipped, items: &mut items };
+    let mut take = |item| {
+        items.push(item);
+        Ok(())
+    };
+    let mut walk = Walk { folder, skipped, take: &mut take };
     let top = walk.visit(directory, name, path.to_vec(), is_in_mount_root)?;
     walk.descend(top)?;
     Ok(items)
@@ -119,7 +125,7 @@ pub(crate) fn present(directory: BorrowedFd<'_>, name: &[u8]) -> io::Result<Opti
 struct Walk<'a> {
     folder: &'a DirHandle,
     skipped: &'a BTreeSet<ByteBuf>,
-    items: &'a mut Vec<Item>,
+    take: Sink<'a>,
 }
 
 /// A directory that is being listed.
@@ -189,7 +195,7 @@ impl Walk<'_> {
         }
         let Some(status) = present(directory, name).at(|| self.folder.shown(&path))? else { return Ok(None) };
         if status.kind != FileKind::Directory {
-            self.items.push(Item { path, status });
+            (self.take)(Item { path, status })?;
             return Ok(None);
         }
         // An empty lost+found belongs to the file system, not to the data.
@@ -197,7 +203,7 @@ impl Walk<'_> {
             return Ok(None);
         }
         let level = self.enter(directory, name, path, &status)?;
-        self.items.extend(level.as_ref().map(|level| Item { path: level.path.clone(), status }));
+        level.iter().try_for_each(|level| (self.take)(Item { path: level.path.clone(), status }))?;
         Ok(level)
     }
 }

@@ -68,6 +68,14 @@ pub enum FileKind {
     BlockDevice(u64),
 }
 
+/// The types of files that are copied in different ways, in one byte.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Class {
+    Regular,
+    Directory,
+    Other,
+}
+
 /// A device and an inode number. The number may be reused for another file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct FileId {
@@ -168,6 +176,14 @@ impl Status {
 
     pub(crate) fn id(&self) -> FileId {
         FileId { device: self.device, inode: self.inode }
+    }
+
+    pub(crate) fn class(&self) -> Class {
+        match self.kind {
+            FileKind::Regular => Class::Regular,
+            FileKind::Directory => Class::Directory,
+            _ => Class::Other,
+        }
     }
 
     /// Whether this is a non-empty regular file.

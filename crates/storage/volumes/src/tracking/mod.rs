@@ -107,9 +107,9 @@ impl Tracker {
         None
     }
 
-    /// Whether the tracker reports all changes of these entries, and of the files that it has inspected.
-    pub fn covers(&self, items: &[Item]) -> bool {
-        !self.is_unfit && items.iter().all(|item| self.devices.contains(&item.status.device))
+    /// Whether the tracker reports all changes of this entry, and of the files that it has inspected.
+    pub fn covers(&self, status: &Status) -> bool {
+        !self.is_unfit && self.devices.contains(&status.device)
     }
 
     /// Whether anything was mounted in the tree at the last [`Tracker::take`].

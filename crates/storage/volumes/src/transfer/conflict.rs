@@ -15,6 +15,7 @@ use crate::copies::mark::CopyState;
 use crate::copies::root::Root;
 use crate::copies::storage::Location;
 use crate::files::access::{Account, Permissions};
+use crate::files::listing::Listing;
 use crate::files::scan::Item;
 use crate::files::status::FileKind;
 use crate::files::tree::is_within;
@@ -83,24 +84,24 @@ pub enum Conflict {
 
 /// The target's entries that may have data of its own.
 #[derive(Default)]
-pub(super) struct Suspects<'a> {
+pub(super) struct Suspects {
     /// No mark of the volume covers these.
-    pub unmarked: Vec<&'a Item>,
+    pub unmarked: Listing,
     /// Another program has changed these in a stale copy.
-    pub changed: Vec<&'a Item>,
+    pub changed: Vec<Item>,
 }
 
 /// Checks the target's marks and mounts. A changed stale copy is a conflict unless the transfer `repairs` it.
-pub(super) fn suspects<'a>(
+pub(super) fn suspects(
     root: &Root,
     (owners, repairs): (&[&str], bool),
-    ours: &[Item],
-    theirs: &'a Examined,
-) -> Result<Suspects<'a>, Conflict> {
+    ours: &Listing,
+    theirs: &Examined,
+) -> Result<Suspects, Conflict> {
     if let Some((path, _)) = theirs.marks.iter().find(|(_, mark)| !owners.contains(&&*mark.owner)) {
         return Err(Conflict::OtherVolume(root.shown(path)));
     }
-    let mut suspects = Suspects::default();
+    let (mut suspects, mut unmarked) = (Suspects::default(), Vec::new());
     for (index, (point, space)) in theirs.spaces.iter().enumerate() {
         if space.is_read_only {
             return Err(Conflict::ReadOnly(root.shown(point)));
@@ -113,7 +114,7 @@ pub(super) fn suspects<'a>(
         }
         let items = theirs.items.iter().filter(|item| file_system(&theirs.spaces, &item.path) == index);
         match theirs.marks.iter().find(|(path, _)| path == point) {
-            None => suspects.unmarked.extend(items),
+            None => unmarked.push(index),
             Some((_, mark)) if repairs && mark.state == CopyState::Stale => {
                 suspects.changed.extend(mark.changes(point, items))
             }
@@ -123,6 +124,10 @@ pub(super) fn suspects<'a>(
                 }
             }
         }
+    }
+    if !unmarked.is_empty() {
+        let is_unmarked = |item: &Item| unmarked.contains(&file_system(&theirs.spaces, &item.path));
+        suspects.unmarked = theirs.items.iter().filter(is_unmarked).collect();
     }
     Ok(suspects)
 }
@@ -146,16 +151,16 @@ struct Need {
 
 impl Needs {
     /// Adds a tree's requirements, minus what the target's existing copy occupies.
-    pub fn add(&mut self, root: &Root, to: &Location, ours: &[Item], theirs: &Examined) {
+    pub fn add(&mut self, root: &Root, to: &Location, ours: &Listing, theirs: &Examined) {
         if let (Location::Image(image), Some((point, space))) = (to, theirs.spaces.first())
             && image.preallocated
         {
             self.on(root, point, space).bytes += if theirs.items.is_empty() { i128::from(image.size_bytes) } else { 0 };
             return;
         }
-        for (items, sign) in [(ours, 1), (&theirs.items[..], -1)] {
-            for Item { path, status } in items {
-                let Some((point, space)) = theirs.spaces.get(file_system(&theirs.spaces, path)) else { continue };
+        for (items, sign) in [(ours, 1), (&theirs.items, -1)] {
+            for Item { path, status } in items.iter() {
+                let Some((point, space)) = theirs.spaces.get(file_system(&theirs.spaces, &path)) else { continue };
                 let need = self.on(root, point, space);
                 let names = if status.kind == FileKind::Directory { 1 } else { status.links.max(1) };
                 need.bytes += sign * i128::from(status.allocated / u64::from(names));

@@ -49,10 +49,10 @@ impl Exposure {
         root: &Root,
         is_visible: bool,
         is_top: impl Fn(&[u8]) -> bool,
-        items: &[Item],
+        items: impl IntoIterator<Item = Item>,
     ) -> Result<()> {
         let mut last_encrypted: Option<PathBuf> = None;
-        for Item { path, status } in items.iter().filter(|item| is_visible || item.status.has_flags) {
+        for Item { ref path, ref status } in items.into_iter().filter(|item| is_visible || item.status.has_flags) {
             let mut permissions = Permissions::of_mode(status);
             if status.has_flags || permissions.favors_a_group() {
                 permissions = Permissions::read(&root.folder, path).at(|| root.shown(path))?.unwrap_or(permissions);

@@ -23,8 +23,8 @@ use crate::copies::seal::Seal;
 use crate::copies::storage::{Location, Storage};
 use crate::error::{At, Result, busy};
 use crate::files::by_inode;
-use crate::files::scan::Item;
-use crate::files::status::{FileId, FileKind, Status};
+use crate::files::listing::Listing;
+use crate::files::status::{Class, FileId, FileKind, Status};
 
 /// How often the kernel's queue is emptied. It holds 16,384 events by default.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
@@ -36,14 +36,14 @@ const SHORT_WALK: Duration = Duration::from_millis(2);
 /// Called on the guard's thread when it notices a change.
 pub(super) type Alarm = Arc<dyn Fn() + Send + Sync>;
 
-/// The tree's directories, regular files and symbolic links, each with the number of its names in the tree.
+/// The tree's directories, regular files and symbolic links, each with its class and the number of its names.
 #[derive(Default)]
-pub(super) struct Inodes(HashMap<FileId, (FileKind, u32)>);
+pub(super) struct Inodes(HashMap<FileId, (Class, u32)>);
 
 impl Inodes {
     pub fn add(&mut self, status: &Status) {
         if matches!(status.kind, FileKind::Directory | FileKind::Regular | FileKind::Symlink) {
-            self.0.entry(status.id()).or_insert((status.kind, 0)).1 += 1;
+            self.0.entry(status.id()).or_insert((status.class(), 0)).1 += 1;
         }
     }
 
@@ -185,18 +185,18 @@ impl Guard {
         }
     }
 
-    fn first_breach(&self, root: &Root, items: &[Item]) -> Result<Option<Vec<u8>>> {
+    fn first_breach(&self, root: &Root, items: &Listing) -> Result<Option<Vec<u8>>> {
         let is_file = |kind: FileKind| matches!(kind, FileKind::Regular | FileKind::Symlink);
         let breach = match (&self.seal, self.scrutiny()) {
             (Some(seal), Scrutiny::All) => seal.first_breach(root, items)?,
-            (Some(seal), _) => items
-                .iter()
-                .find(|it| is_file(it.status.kind) && seal.is_broken_by(&it.status))
-                .map(|it| it.path.clone()),
+            (Some(seal), _) => {
+                items.iter().find(|it| is_file(it.status.kind) && seal.is_broken_by(&it.status)).map(|it| it.path)
+            }
             (None, _) => None,
         };
         let present = HashSet::<_>::from_iter(items.iter().map(|item| item.status.id()));
-        let lacks_file = self.watch().inodes.0.iter().any(|(id, (kind, _))| is_file(*kind) && !present.contains(id));
+        let lacks_file =
+            self.watch().inodes.0.iter().any(|(id, (class, _))| *class != Class::Directory && !present.contains(id));
         Ok(breach.or(lacks_file.then(Vec::new)))
     }
 
@@ -215,9 +215,7 @@ fn drained(watch: &Mutex<Watch>) -> MutexGuard<'_, Watch> {
             *is_altered |= match (notification, *scrutiny) {
                 (_, Scrutiny::None) => false,
                 (Notification::Moved(inode), _) => kind(inode).is_some(),
-                (Notification::Inode(inode), Scrutiny::Losses) => {
-                    kind(inode).is_some_and(|it| *it != FileKind::Directory)
-                }
+                (Notification::Inode(inode), Scrutiny::Losses) => kind(inode).is_some_and(|it| *it != Class::Directory),
                 (
                     Notification::Inode(inode)
                     | Notification::Closed(inode)

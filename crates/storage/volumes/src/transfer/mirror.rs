@@ -7,7 +7,7 @@
 //!
 //! A round frees space before it uses any, so the target needs no more than the tree has before or after it.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -16,9 +16,11 @@ use rustix::fs::OFlags;
 use serde_bytes::ByteBuf;
 
 use super::connection::Connection;
+use super::known::{Known, Stamp};
 use super::model::{Difference, Inode, Model};
-use super::protocol::{Change, LinkTo, Request, Response, Summary, TreeId, TreeSpec};
-use super::scope::{Paths, Scanner};
+use super::protocol::{Change, LinkTo, Request, Response, TreeId, TreeSpec};
+use super::scope::{Scanner, Scope};
+use super::work::{Changed, Reading, Repeats, Work};
 use super::write_protection::WriteProtection;
 use super::{Round, delta, renames};
 use crate::copies::mark::Sealing;
@@ -28,10 +30,11 @@ use crate::error::{At, Result, StorageError, busy, is_gone};
 use crate::files::by_inode;
 use crate::files::content::{self, Blocks};
 use crate::files::leases::Leases;
+use crate::files::listing::Listing;
 use crate::files::metadata::{Handle, Metadata};
 use crate::files::ranges::WHOLE;
 use crate::files::scan::{Item, Selection};
-use crate::files::status::{FileKind, Status, Time};
+use crate::files::status::{Class, FileKind, Status, Time};
 use crate::files::tree::{parent, proc_path};
 use crate::tracking::Tracker;
 
@@ -50,7 +53,7 @@ pub(super) struct Mirror {
     pub leaves_copy: bool,
     pub root: Root,
     model: Model,
-    known: HashMap<Inode, Known>,
+    known: Known,
     /// The entries that bear marks.
     marked: Vec<Vec<u8>>,
     /// The entries that bear marks when the tree is planned.
@@ -76,23 +79,11 @@ pub(super) struct Mirror {
     pub is_complete: bool,
 }
 
-/// The state of the target's copy of an inode.
-#[derive(Default)]
-struct Known {
-    /// The `ctime` and size when the inode was sent, if equal values later prove it unchanged. The size is needed
-    /// because a long write sets the `ctime` at its start and then keeps extending the file.
-    settled: Option<(Time, u64)>,
-    /// Set for regular files, once the target's hashes have been fetched.
-    summary: Option<Summary>,
-}
-
 /// The state of one round.
 struct Pass<'a> {
     connection: &'a mut Connection,
     round: &'a mut Round,
     is_last: bool,
-    /// Whether the whole tree was scanned.
-    is_walk: bool,
     /// Whether new regular files get their content.
     has_content: bool,
     /// When the scan began.
@@ -103,23 +94,9 @@ struct Pass<'a> {
     touched: BTreeSet<Vec<u8>>,
 }
 
-/// A regular file that the target has, and whose content may have changed.
-struct Changed<'a> {
-    item: &'a Item,
-    /// Its path on the target, if the round is going to rename it.
-    former: Option<Vec<u8>>,
-}
-
-impl Changed<'_> {
-    /// Its path on the target when the round begins.
-    fn theirs(&self) -> &[u8] {
-        self.former.as_ref().unwrap_or(&self.item.path)
-    }
-}
-
 impl Mirror {
     /// `ours` and `theirs` are the source's and the target's entries.
-    pub fn new(id: TreeId, spec: TreeSpec, from: &Location, root: Root, ours: &[Item], theirs: &[Item]) -> Mirror {
+    pub fn new(id: TreeId, spec: TreeSpec, from: &Location, root: Root, ours: &Listing, theirs: &Listing) -> Mirror {
         let model = Model::new(ours, theirs, root.image.is_some());
         Mirror {
             id,
@@ -128,9 +105,9 @@ impl Mirror {
             spec,
             root,
             model,
-            known: HashMap::new(),
+            known: Known::default(),
             marked: Vec::new(),
-            mount_roots: ours.iter().filter(|item| is_marked(item)).cloned().collect(),
+            mount_roots: ours.iter().filter(is_marked).collect(),
             tracker: None,
             protection: WriteProtection::default(),
             is_journaled: false,
@@ -150,23 +127,21 @@ impl Mirror {
         if self.root.image.is_none() || self.is_journaled {
             return Ok(());
         }
-        let (scanned, mut items, touched) =
-            (Time::now(), self.root.scan_settled(&self.spec.selection)?, BTreeSet::new());
-        drop_repeated(&mut items);
-        let mut pass = Pass {
-            connection,
-            round,
-            is_last: false,
-            is_walk: true,
-            has_content: false,
-            scanned,
-            leases: None,
-            touched,
-        };
+        let (scanned, touched) = (Time::now(), BTreeSet::new());
+        let mut pass = Pass { connection, round, is_last: false, has_content: false, scanned, leases: None, touched };
         pass.connection.queue(&Request::Select(self.id))?;
-        let difference = self.model.compare(&items, None, |_| false);
-        self.send_names(&mut pass, &items, difference)?;
-        pass.connection.confirm(&birth_times_of(&items))
+        let (mut work, mut repeats, mut times) = (Work::default(), Repeats::default(), Vec::new());
+        self.root.walk_settled(&self.spec.selection, |item| {
+            if !repeats.includes(&item.path, &item.status) {
+                times.extend(item.status.born.map(|born| (item.status.inode, born)));
+                work.add(&mut self.model, item, false, Reading::Nothing);
+            }
+            Ok(())
+        })?;
+        drop(repeats);
+        let difference = work.finish(&mut self.model, None);
+        self.send_names(&mut pass, &work, difference)?;
+        pass.connection.confirm(&Request::BirthTimes(times))
     }
 
     /// Gives a journaled image its birth times, right after a point.
@@ -175,13 +150,12 @@ impl Mirror {
             return Ok(());
         }
         connection.queue(&Request::Select(self.id))?;
-        connection.confirm(&birth_times_of(&self.root.scan_settled(&self.spec.selection)?))
+        connection.confirm(&Request::BirthTimes(self.root.birth_times()?))
     }
 
     /// About how many bytes it takes to send all files again.
     pub fn data_bytes(&self) -> u64 {
-        let summaries = self.known.values().filter_map(|known| known.summary.as_ref());
-        summaries.map(|summary| summary.size.min(summary.hashes.len() as u64 * self.blocks.block_bytes())).sum()
+        self.known.data_bytes(self.blocks.block_bytes())
     }
 
     /// The inode numbers and birth times of these files.
@@ -214,46 +188,43 @@ impl Mirror {
     pub fn round(&mut self, connection: &mut Connection, is_last: bool, round: &mut Round) -> Result<()> {
         let scanned = Time::now();
         connection.queue(&Request::Select(self.id))?;
-        let (mut items, scope) = self.scan(connection)?;
-        round.scanned += items.len() as u64;
+        let scope = self.scan_changes(connection)?;
         let is_walk = scope.is_none();
-        let mut pass = Pass {
-            connection,
-            round,
-            is_last,
-            is_walk,
-            has_content: true,
-            scanned,
-            leases: None,
-            touched: BTreeSet::new(),
-        };
-        if self.root.image.is_some() && (!is_last || pass.connection.has_ended_pause()) {
-            drop_repeated(&mut items);
-        }
-        let has_many_changes = !is_walk && !is_last && items.len() > MANY_CHANGED_FILES;
-        if has_many_changes || !self.has_begun && items.len() > MANY_FILES {
+        let (work, difference) = self.compare(scope, is_last)?;
+        round.scanned += work.scanned as u64;
+        let touched = BTreeSet::new();
+        let mut pass = Pass { connection, round, is_last, has_content: true, scanned, leases: None, touched };
+        let has_many_changes = !is_walk && !is_last && work.scanned > MANY_CHANGED_FILES;
+        if has_many_changes || !self.has_begun && work.scanned > MANY_FILES {
             self.root.sync()?;
         }
-        let difference = self.model.compare(&items, scope.as_ref(), |status| is_unchanged(&self.known, status));
-        let files = self.changed_files(&pass, &items, &difference);
-        for batch in files.chunks(HASH_BATCH) {
-            self.fetch_hashes(pass.connection, batch)?;
+        let mut files = work.changed().peekable();
+        while files.peek().is_some() {
+            let batch = Vec::from_iter(files.by_ref().take(HASH_BATCH));
+            self.fetch_hashes(pass.connection, &batch)?;
             batch.iter().try_for_each(|file| self.release_space(&mut pass, file))?;
         }
-        self.send_names(&mut pass, &items, difference)?;
-        files.iter().try_for_each(|file| self.send_file(&mut pass, file.item, false).map(drop))?;
-        self.send_directories(&mut pass, &items)?;
+        self.send_names(&mut pass, &work, difference)?;
+        for Changed { item, reading, .. } in work.changed() {
+            // It stays pending if it has just been renamed.
+            if let (Some(tracker), Reading::Whole) = (&mut self.tracker, reading) {
+                tracker.add(item.status.id(), WHOLE);
+            }
+            self.send_file(&mut pass, &item, false)?;
+        }
+        for item in work.directories() {
+            if pass.touched.contains(&item.path) || !self.known.is_unchanged(&item.status) {
+                self.send_metadata(&mut pass, &item)?;
+            }
+        }
         let is_single = matches!(self.spec.selection, Selection::Files(_));
         if is_single && matches!(self.spec.location, Location::Scratch(_)) {
             // The scratch directory replaces the files' parent directory, so it gets the same metadata.
             let status = Status::of(&self.root.folder).at(|| self.root.shown(&[]))?;
             self.send_metadata(&mut pass, &Item { path: Vec::new(), status })?;
         }
-        if is_walk {
-            self.marked = items.into_iter().filter(|item| is_single || is_marked(item)).map(|item| item.path).collect();
-        }
         if let Some(tracker) = &mut self.tracker {
-            tracker.retain(|file| self.model.has(file, FileKind::Regular));
+            tracker.retain(|id| self.model.name_of(Inode { id, class: Class::Regular }).is_some());
         }
         (self.has_begun, self.scanned, self.is_complete) = (true, scanned, is_last);
         Ok(())
@@ -267,9 +238,9 @@ impl Mirror {
         })
     }
 
-    /// Renames the target's directories like the source's, and lists the entries that may have changed otherwise. Unless
-    /// these are all, also returns the paths that were looked at.
-    fn scan(&mut self, connection: &mut Connection) -> Result<(Vec<Item>, Option<Paths>)> {
+    /// Renames the target's directories like the source's, and lists the entries that may have changed otherwise. `None`
+    /// if the tree must be walked.
+    fn scan_changes(&mut self, connection: &mut Connection) -> Result<Option<Scope>> {
         let Mirror { root, spec, model, marked, known, .. } = self;
         if let Some(tracker) = &mut self.tracker
             && let Some(mut entries) = tracker.take(root, |file| model.names_of(file).next().is_some())
@@ -279,24 +250,54 @@ impl Mirror {
             if let Some(followed) = &mut followed {
                 followed.changes.drain(..).try_for_each(|change| connection.change(change))?;
                 // Their mtimes have changed on the target.
-                followed
-                    .parents
-                    .iter()
-                    .for_each(|id| drop(known.remove(&Inode { id: *id, kind: FileKind::Directory })));
+                followed.parents.iter().for_each(|id| drop(known.remove(Inode { id: *id, class: Class::Directory })));
             }
             let confirmed = followed.as_ref().map(|followed| &followed.confirmed);
             let scanner = Scanner { root, selection: &spec.selection, model, mount_roots: marked, confirmed };
             let mut scope = scanner.scan(&entries, tracker.pending())?;
-            if tracker.covers(&scope.items) {
+            if scope.items.iter().all(|item| tracker.covers(&item.status)) {
                 scope.items.retain(|item| !item.is_staged());
-                return Ok((scope.items, Some(scope.paths)));
+                return Ok(Some(scope));
             }
         }
-        let items = root.scan_settled(&spec.selection)?;
-        if self.tracker.as_ref().is_some_and(|tracker| !tracker.covers(&items)) {
+        Ok(None)
+    }
+
+    /// Compares the model with a partial scan, or else with a walk.
+    fn compare(&mut self, scope: Option<Scope>, is_last: bool) -> Result<(Work, Difference)> {
+        let Mirror { root, spec, model, known, tracker, protection, .. } = self;
+        let (is_walk, is_single) = (scope.is_none(), matches!(spec.selection, Selection::Files(_)));
+        let (mut work, mut repeats, mut marked, mut is_covered) =
+            (Work::default(), Repeats::default(), Vec::new(), true);
+        let mut take = |item: Item| {
+            let status = item.status;
+            if root.image.is_some() && repeats.includes(&item.path, &status) {
+                return Ok(());
+            }
+            marked.extend((is_single || is_marked(&item)).then(|| item.path.clone()));
+            is_covered &= tracker.as_ref().is_none_or(|tracker| tracker.covers(&status));
+            let (is_current, is_untracked) =
+                (known.is_unchanged(&status), is_last && protection.has_failed(status.device));
+            let reading = match status.class() {
+                Class::Regular if is_walk && (is_untracked || !is_current) => Reading::Whole,
+                Class::Regular if tracker.as_ref().is_some_and(|it| it.is_pending(status.id())) => Reading::Pending,
+                _ => Reading::Nothing,
+            };
+            work.add(model, item, is_current, reading);
+            Ok(())
+        };
+        let paths = match scope {
+            Some(Scope { paths, items }) => items.into_iter().try_for_each(&mut take).map(|()| Some(paths))?,
+            None => root.walk_settled(&spec.selection, take).map(|()| None)?,
+        };
+        let difference = work.finish(model, paths.as_ref());
+        if is_walk {
+            self.marked = marked;
+        }
+        if !is_covered {
             self.stop_tracking(&"it has a new mount, or a file with data journaling or DAX");
         }
-        Ok((items, None))
+        Ok((work, difference))
     }
 
     fn stop_tracking(&mut self, reason: &dyn std::fmt::Display) {
@@ -305,39 +306,27 @@ impl Mirror {
         tracing::info!(?tree, %reason, "can't track changes; each round compares the whole tree");
     }
 
-    fn changed_files<'a>(&mut self, pass: &Pass<'_>, items: &'a [Item], difference: &Difference) -> Vec<Changed<'a>> {
-        let stashed: HashMap<_, _> = difference.stashed.iter().map(|(inode, path)| (inode, path)).collect();
-        let (mut seen, mut changed) = (HashSet::new(), Vec::new());
-        for (item, is_kept) in items.iter().zip(&difference.is_kept) {
-            let inode = Inode::of(&item.status);
-            let former = stashed.get(&inode);
-            let is_copied = inode.kind == FileKind::Regular && (*is_kept || former.is_some());
-            if is_copied && seen.insert(inode) && self.must_read(&item.status, pass) {
-                changed.push(Changed { item, former: former.map(|path| path.to_vec()) });
-            }
-        }
-        changed
-    }
-
     /// Truncates the target's copy of a file, and punches its holes.
     fn release_space(&mut self, pass: &mut Pass<'_>, changed: &Changed<'_>) -> Result<()> {
-        let (item, inode) = (changed.item, Inode::of(&changed.item.status));
-        let before = self.known.get(&inode).and_then(|known| known.summary.as_ref());
-        if !before.is_some_and(|before| delta::may_release(&item.status, before)) {
-            return Ok(());
+        let (item, inode) = (&changed.item, Inode::of(&changed.item.status));
+        let (mut stamp, mut summary) = self.known.remove(inode);
+        if let Some(before) = summary.as_mut().filter(|before| delta::may_release(&item.status, before))
+            && let Some((file, status)) = self.open_file(pass, item)?
+        {
+            stamp = None;
+            let tracker = self.tracker.as_mut().filter(|_| changed.reading == Reading::Pending);
+            let ranges = tracker.and_then(|tracker| tracker.ranges(&file, &status));
+            let (root, path, has_flags) = (&self.root, &item.path[..], self.copies_flags);
+            let source = delta::Source { root, path, file: &file, status: &status, changed: ranges, has_flags };
+            delta::release(&source, (changed.theirs(), before), &mut self.blocks, pass.connection)?;
         }
-        let Some((file, status)) = self.open_file(pass, item)? else { return Ok(()) };
-        let Some(Known { settled, summary: Some(before) }) = self.known.get_mut(&inode) else { return Ok(()) };
-        *settled = None;
-        let ranges = self.tracker.as_mut().and_then(|tracker| tracker.ranges(&file, &status));
-        let (root, path, has_flags) = (&self.root, &item.path[..], self.copies_flags);
-        let source = delta::Source { root, path, file: &file, status: &status, changed: ranges, has_flags };
-        delta::release(&source, (changed.theirs(), before), &mut self.blocks, pass.connection)
+        self.known.insert(inode, stamp, summary);
+        Ok(())
     }
 
     /// Removes, links and creates entries.
-    fn send_names(&mut self, pass: &mut Pass<'_>, items: &[Item], difference: Difference) -> Result<()> {
-        let Difference { stashed, removed, unlinked, is_kept, replaced } = difference;
+    fn send_names(&mut self, pass: &mut Pass<'_>, work: &Work, difference: Difference) -> Result<()> {
+        let Difference { stashed, removed, unlinked, replaced } = difference;
         pass.touched.extend(replaced);
         let mut slots = HashMap::new();
         for (slot, (inode, path)) in (0..).zip(stashed) {
@@ -345,47 +334,26 @@ impl Mirror {
             pass.touched.insert(Vec::new());
             slots.insert(inode, slot);
         }
-        for inode in unlinked.iter().filter(|inode| !self.model.has(inode.id, inode.kind) && !slots.contains_key(inode))
-        {
+        for inode in unlinked.into_iter().filter(|it| self.model.name_of(*it).is_none() && !slots.contains_key(it)) {
             self.known.remove(inode);
         }
         for path in removed {
             pass.touched.insert(parent(&path).to_vec());
             pass.connection.change(Change::Remove { path: path.into() })?;
         }
-        // One existing path on the target for each inode.
-        let mut names: HashMap<Inode, &[u8]> = HashMap::with_capacity(items.len());
-        let entries = || items.iter().zip(&is_kept);
-        for (item, _) in entries().filter(|(item, is_kept)| **is_kept && item.status.kind != FileKind::Directory) {
-            names.insert(Inode::of(&item.status), &item.path);
-        }
-        for (item, _) in entries().filter(|(_, is_kept)| !**is_kept) {
+        for item in work.missing() {
             let (inode, path) = (Inode::of(&item.status), ByteBuf::from(item.path.clone()));
-            if let Some(name) = names.get(&inode) {
-                pass.connection.change(Change::Link { path, to: LinkTo::Path(name.to_vec().into()) })?;
+            if let Some(name) = self.model.name_of(inode).filter(|_| inode.class != Class::Directory) {
+                pass.connection.change(Change::Link { path, to: LinkTo::Path(self.model.path(name).into()) })?;
             } else if let Some(slot) = slots.get(&inode) {
                 pass.connection.change(Change::Link { path, to: LinkTo::Stashed(*slot) })?;
-            } else if !self.create(pass, item)? {
+            } else if !self.create(pass, &item)? {
                 continue;
             }
-            if item.status.kind != FileKind::Directory {
-                names.entry(inode).or_insert(&item.path);
-            }
             pass.touched.insert(parent(&item.path).to_vec());
-            self.model.add(item);
+            self.model.add(&item);
         }
         Ok(())
-    }
-
-    /// Whether the target's copy of a regular file may be outdated. If a walk finds so, all of the file becomes pending.
-    fn must_read(&mut self, status: &Status, pass: &Pass<'_>) -> bool {
-        let is_untracked = pass.is_last && self.protection.has_failed(status.device);
-        let is_suspect = pass.is_walk && (is_untracked || !is_unchanged(&self.known, status));
-        let Some(tracker) = &mut self.tracker else { return is_suspect };
-        if is_suspect {
-            tracker.add(status.id(), WHOLE);
-        }
-        tracker.is_pending(status.id())
     }
 
     /// Creates an entry at the target. Returns `false` if it has vanished at the source.
@@ -419,10 +387,7 @@ impl Mirror {
     }
 
     fn fetch_hashes(&mut self, connection: &mut Connection, files: &[Changed<'_>]) -> Result<()> {
-        let is_unknown = |file: &&Changed<'_>| {
-            self.known.get(&Inode::of(&file.item.status)).is_none_or(|known| known.summary.is_none())
-        };
-        let unknown: Vec<_> = files.iter().filter(is_unknown).collect();
+        let unknown = Vec::from_iter(files.iter().filter(|file| !self.known.has_summary(Inode::of(&file.item.status))));
         if unknown.is_empty() {
             return Ok(());
         }
@@ -430,7 +395,7 @@ impl Mirror {
         match connection.call(&Request::Hashes(unknown.iter().map(|file| file.theirs().to_vec().into()).collect()))? {
             Response::Hashes(summaries) if summaries.len() == unknown.len() => {
                 for (Changed { item, .. }, summary) in unknown.iter().zip(summaries) {
-                    self.known.insert(Inode::of(&item.status), Known { settled: None, summary: Some(summary) });
+                    self.known.insert(Inode::of(&item.status), None, Some(summary));
                 }
                 Ok(())
             }
@@ -443,7 +408,7 @@ impl Mirror {
         let inode = Inode::of(&item.status);
         let now = Time::now();
         let Some((file, mut status)) = self.open_file(pass, item)? else { return Ok(false) };
-        let settled = (!pass.is_last && status.is_settled(now)).then_some((status.changed, status.size));
+        let settled = Stamp::of(&status).filter(|_| !pass.is_last && status.is_settled(now));
         let is_tracked = !pass.is_last && self.tracker.is_some();
         if settled.is_some() && status.holds_data() {
             // The write that has set the `ctime` may have been slow.
@@ -457,7 +422,7 @@ impl Mirror {
             content::wait_for_writer(&file);
             status = Status::of(&file).at(|| self.root.shown(&item.path))?;
         }
-        let before = self.known.remove(&inode).and_then(|known| known.summary).filter(|_| !is_new).unwrap_or_default();
+        let before = self.known.remove(inode).1.filter(|_| !is_new).unwrap_or_default();
         let changed = self.tracker.as_mut().and_then(|tracker| {
             if is_new {
                 tracker.add(inode.id, WHOLE);
@@ -469,7 +434,7 @@ impl Mirror {
         let (root, path, has_flags) = (&self.root, &item.path[..], self.copies_flags);
         let source = delta::Source { root, path, file: &file, status: &status, changed, has_flags };
         let summary = delta::send(&source, before, &mut self.blocks, pass.connection, pass.round)?;
-        self.known.insert(inode, Known { settled, summary: Some(summary) });
+        self.known.insert(inode, settled, Some(summary));
         if let Some(tracker) = self.tracker.as_mut().filter(|_| is_tracked) {
             tracker.clear(inode.id);
         }
@@ -488,7 +453,7 @@ impl Mirror {
     /// Opens an entry. Fails with `ENOENT` if its path now refers to another inode, unless it can be reached by its own.
     fn open(&self, Item { path, status }: &Item, flags: OFlags) -> io::Result<(File, Status)> {
         let verify = |file: File| match Status::of(&file)? {
-            found if Inode::of(&found) == Inode::of(status) => Ok((file, found)),
+            found if (found.id(), found.kind) == (status.id(), status.kind) => Ok((file, found)),
             _ => Err(rustix::io::Errno::NOENT.into()),
         };
         match self.root.folder.open_beneath(path, flags, 0).map(File::from).and_then(verify) {
@@ -505,16 +470,6 @@ impl Mirror {
         }
     }
 
-    /// Sends the metadata of the directories that have changed on either side, inner ones first.
-    fn send_directories(&mut self, pass: &mut Pass<'_>, items: &[Item]) -> Result<()> {
-        for item in items.iter().rev().filter(|item| item.status.kind == FileKind::Directory) {
-            if pass.touched.contains(&item.path) || !is_unchanged(&self.known, &item.status) {
-                self.send_metadata(pass, item)?;
-            }
-        }
-        Ok(())
-    }
-
     fn send_metadata(&mut self, pass: &mut Pass<'_>, item @ Item { path, status }: &Item) -> Result<()> {
         let pinned = self.open(item, OFlags::PATH);
         let read = pinned.and_then(|(pinned, _)| match Metadata::read(&Handle::Path(proc_path(&pinned)), status)? {
@@ -524,8 +479,8 @@ impl Mirror {
             read => Ok(read),
         });
         let metadata = self.unless_gone(pass, path, read)?;
-        let settled = (metadata.is_some() && status.is_settled(pass.scanned)).then_some((status.changed, status.size));
-        self.known.insert(Inode::of(status), Known { settled, summary: None });
+        let settled = Stamp::of(status).filter(|_| metadata.is_some() && status.is_settled(pass.scanned));
+        self.known.insert(Inode::of(status), settled, None);
         let Some(metadata) = metadata else { return Ok(()) };
         pass.connection.change(Change::SetMetadata { path: path.clone().into(), kind: status.kind, metadata })
     }
@@ -540,31 +495,4 @@ impl Mirror {
         }
         .at(|| self.root.shown(path))
     }
-}
-
-fn birth_times_of(items: &[Item]) -> Request {
-    Request::BirthTimes(items.iter().filter_map(|item| Some((item.status.inode, item.status.born?))).collect())
-}
-
-fn is_unchanged(known: &HashMap<Inode, Known>, status: &Status) -> bool {
-    known.get(&Inode::of(status)).is_some_and(|known| known.settled == Some((status.changed, status.size)))
-}
-
-/// Drops entries that repeat an inode number in a way that the target can't reproduce; the next round handles them.
-/// This happens if, during the scan, a directory is renamed or an inode number is reused for another file type.
-fn drop_repeated(items: &mut Vec<Item>) {
-    let mut kinds = HashMap::with_capacity(items.len());
-    let mut dropped: Option<Vec<u8>> = None;
-    items.retain(|Item { path, status }| {
-        if dropped.as_ref().is_some_and(|directory| crate::files::tree::is_within(path, directory)) {
-            return false;
-        }
-        let first = *kinds.get(&status.inode).unwrap_or(&status.kind);
-        let is_repeated =
-            kinds.insert(status.inode, first).is_some() && (first != status.kind || first == FileKind::Directory);
-        if is_repeated {
-            dropped = Some(path.clone());
-        }
-        !is_repeated
-    });
 }

@@ -7,7 +7,9 @@
 //! | --- | --- |
 //! | `protocol`, `connection` | the messages, and the source's end of the connection |
 //! | `conflict` | whether the target's tree may be overwritten, and whether there is space |
-//! | `mirror`, `scope`, `renames`, `model`, `delta` | the source's side of a tree: change detection, renames and links, block differences |
+//! | `mirror`, `scope`, `work`, `renames`, `delta` | the source's side of a tree: change detection, renames and links, block differences |
+//! | `model`, `known` | its knowledge of the target's names and files |
+//! | `changes` | copies only what differs from a copy that is in use |
 //! | `listed` | both sides of the files that aren't in a tree |
 //! | `write_protection` | makes writes through mappings visible to both kinds |
 //! | `exposure` | whether the target would let other users at the files |
@@ -19,13 +21,15 @@
 //!
 //! # Invariants
 //!
-//! * Planning changes nothing at the target.
+//! * Planning changes no data at the target.
 //! * Data that exists only on the target is never overwritten, unless it was saved elsewhere.
 //! * A point or a last round fails if another program has changed the target's tree.
 //! * When a round returns, its changes are durable at the target. A tree is marked as partial from before its first
 //!   change until then.
+//! * A transfer keeps about 300 bytes for each entry. Planning fails if the daemon has no room for that.
 //! * An aborted transfer leaves nothing that it has created.
 
+mod changes;
 mod conflict;
 mod connection;
 mod delta;
@@ -35,6 +39,7 @@ mod frame;
 mod guard;
 mod identity;
 mod journal;
+mod known;
 mod listed;
 mod mirror;
 mod model;
@@ -49,6 +54,7 @@ mod reserve;
 mod scope;
 mod standby;
 mod stash;
+mod work;
 mod write_protection;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -67,16 +73,19 @@ pub use listed::{Claim, ListSpec, Purpose, Refusal};
 pub use receiver::{StandbyEvent, Undecided, serve, serve_standby};
 pub use standby::Backlog;
 
+use crate::copies::allowance::Share;
 use crate::copies::lookup::Lookup;
 use crate::copies::root::Root;
 use crate::copies::storage::{Location, Storage, relative};
 use crate::error::{At, Result, StorageError};
 use crate::files::content::{BlockSize, Digest};
 use crate::files::leases::Leases;
+use crate::files::listing::Listing;
 use crate::files::metadata::{self, Metadata};
 use crate::files::scan::{Item, Selection};
 use crate::files::sharing::Probe;
 use crate::files::status::{FileKind, Status};
+use crate::files::tree::last_name;
 use crate::files::users::User;
 use conflict::Needs;
 use connection::Connection;
@@ -116,6 +125,7 @@ pub struct Transfer {
     /// Entries to create at the target, parents first.
     missing: BTreeMap<PathBuf, Request>,
     needs: Needs,
+    memory: Share,
     exposure: exposure::Exposure,
     outdated_bytes: u64,
     tracks_changes: bool,
@@ -140,6 +150,7 @@ impl Transfer {
             listed: None,
             missing: BTreeMap::new(),
             needs: Needs::default(),
+            memory: storage.memory.share(),
             exposure: Default::default(),
             outdated_bytes: 0,
             tracks_changes: true,
@@ -184,7 +195,7 @@ impl Transfer {
     }
 
     /// Finds a process on the target that uses one of these target files.
-    pub fn find_user<'a>(&mut self, files: impl IntoIterator<Item = &'a Status>) -> Result<Option<User>> {
+    pub fn find_user(&mut self, files: impl IntoIterator<Item = Status>) -> Result<Option<User>> {
         let files: Vec<_> = files.into_iter().map(|status| (status.device, status.inode)).collect();
         if files.is_empty() {
             return Ok(None);
@@ -221,8 +232,8 @@ impl Transfer {
     pub fn is_alike(&mut self, owner: &str, ours: &Path, theirs: &Path) -> Result<bool> {
         let root = self.open(&Location::directory(ours))?;
         let (.., ours, theirs) = self.examine(owner, &root, &Location::directory(theirs), Selection::all())?;
-        let is_alike = |(one, other): (&Item, &Item)| one.path == other.path && one.status.is_alike(&other.status);
-        Ok(ours.len() == theirs.items.len() && ours.iter().zip(&theirs.items).all(is_alike))
+        let is_alike = |(one, other): (Item, Item)| one.path == other.path && one.status.is_alike(&other.status);
+        Ok(ours.len() == theirs.items.len() && ours.iter().zip(theirs.items.iter()).all(is_alike))
     }
 
     /// Whether it is proven that a path leads to the same file on both nodes. `ours` and `theirs` are its lookups.
@@ -441,34 +452,41 @@ impl Transfer {
         root: &Root,
         to: &Location,
         selection: Selection,
-    ) -> Result<(TreeId, TreeSpec, Vec<Item>, Examined)> {
-        let ours = root.scan_settled(&selection)?;
-        if let Some(item) =
-            ours.iter().find(|it| it.status.has_flags || it.status.is_protected && !self.copies_flags(to))
-        {
-            self.flagged = Some(root.shown(&item.path));
-        }
+    ) -> Result<(TreeId, TreeSpec, Listing, Examined)> {
+        let (mut ours, mut allocated, leases, copies_flags) =
+            (Listing::default(), 0, Leases::read(), self.copies_flags(to));
         let is_top = |path: &[u8]| path.is_empty() != matches!(selection, Selection::Files(_));
-        self.exposure.add_items(root, matches!(to, Location::Directory(_)), is_top, &ours)?;
-        let leases = Leases::read();
-        ours.iter().try_for_each(|item| leases.check(&item.status).at(|| root.shown(&item.path)))?;
-        let block_size = BlockSize::for_tree(ours.iter().map(|item| item.status.allocated).sum());
+        root.walk_settled(&selection, |item| {
+            self.memory.add(last_name(&item.path)).at(|| root.shown(&[]))?;
+            leases.check(&item.status).at(|| root.shown(&item.path))?;
+            if item.status.has_flags || item.status.is_protected && !copies_flags {
+                self.flagged.get_or_insert_with(|| root.shown(&item.path));
+            }
+            allocated += item.status.allocated;
+            ours.push(item);
+            Ok(())
+        })?;
+        self.exposure.add_items(root, matches!(to, Location::Directory(_)), is_top, ours.iter())?;
+        let block_size = BlockSize::for_tree(allocated);
         let spec = TreeSpec { owner: owner.to_owned(), location: to.clone(), selection, block_size };
         self.examined += 1;
-        match self.connection.call(&Request::Examine(spec.clone()))? {
-            Response::Examined(theirs) => Ok((self.examined - 1, spec, ours, theirs)),
-            _ => Err(StorageError::unexpected()),
+        let Response::Examined(theirs) = self.connection.call(&Request::Examine(spec.clone()))? else {
+            return Err(StorageError::unexpected());
+        };
+        for item in theirs.items.iter().take(theirs.items.len().saturating_sub(ours.len())) {
+            self.memory.add(last_name(&item.path)).at(|| root.shown(&[]))?;
         }
+        Ok((self.examined - 1, spec, ours, theirs))
     }
 
     /// Checks that no process uses these entries of the target.
-    fn check_unused(&mut self, root: &Root, theirs: &[&Item]) -> Result<Option<Conflict>> {
+    fn check_unused(&mut self, root: &Root, theirs: &Listing) -> Result<Option<Conflict>> {
         let of_kind = |kind| theirs.iter().filter(move |item| item.status.kind == kind);
         if let Some(user) =
-            self.find_user(of_kind(FileKind::Regular).chain(of_kind(FileKind::Fifo)).map(|item| &item.status))?
+            self.find_user(of_kind(FileKind::Regular).chain(of_kind(FileKind::Fifo)).map(|item| item.status))?
         {
             let item = theirs.iter().find(|item| (item.status.device, item.status.inode) == user.file);
-            return Ok(Some(Conflict::InUse(root.shown(item.map_or(&[], |item| &item.path)), Some(user))));
+            return Ok(Some(Conflict::InUse(root.shown(&item.map(|item| item.path).unwrap_or_default()), Some(user))));
         }
         for socket in of_kind(FileKind::Socket).map(|item| root.shown(&item.path)) {
             if self.look_up_one(&socket)?.is_bound {
@@ -484,8 +502,8 @@ impl Transfer {
         id: TreeId,
         root: &Root,
         owner: &str,
-        ours: &[Item],
-        theirs: &[&Item],
+        ours: &Listing,
+        theirs: &Listing,
     ) -> Result<Option<Conflict>> {
         if let Some(conflict) = self.check_unused(root, theirs)? {
             return Ok(Some(conflict));
@@ -495,7 +513,7 @@ impl Transfer {
             if ours.is_none_or(|ours| (ours.kind, ours.size) != (item.status.kind, item.status.size)) {
                 return Ok(Some(Conflict::ForeignData(root.shown(&item.path))));
             }
-            compared.push(ByteBuf::from(item.path.clone()));
+            compared.push(ByteBuf::from(item.path));
         }
         // A file that the job has removed meanwhile is not equal.
         let digest = |path: &[u8]| Ok(root.folder.file(path, false).and_then(|file| Digest::of_file(&file)).ok());
@@ -622,10 +640,10 @@ impl Transfer {
     }
 }
 
-fn outdated_bytes(ours: &[Item], theirs: &[Item]) -> u64 {
+fn outdated_bytes(ours: &Listing, theirs: &Listing) -> u64 {
     let versions: HashSet<_> = theirs.iter().map(|item| (item.status.size, item.status.modified)).collect();
     let mut counted = HashSet::new();
-    let files = ours.iter().map(|item| &item.status).filter(|status| status.holds_data());
+    let files = ours.iter().map(|item| item.status).filter(|status| status.holds_data());
     files
         .filter(|status| !versions.contains(&(status.size, status.modified)))
         .filter(|status| status.links == 1 || counted.insert((status.device, status.inode)))

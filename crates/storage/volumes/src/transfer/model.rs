@@ -2,57 +2,78 @@
 //!
 //! Files are identified by inode, so a renamed or linked file is not sent again.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::mem::replace;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::hash::{BuildHasher, RandomState};
+use std::mem::{replace, take};
 
+use crate::files::listing::Listing;
 use crate::files::scan::Item;
-use crate::files::status::{FileId, FileKind, Status, Time};
+use crate::files::status::{Class, FileId, Status, Time};
 use crate::files::tree::{last_name, parent};
 
-/// An inode of the source. Its number may be reused for another file of the same kind; that looks like a change of
+/// An inode of the source. Its number may be reused for another file of the same class; that looks like a change of
 /// content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Inode {
     pub id: FileId,
-    pub kind: FileKind,
+    pub class: Class,
 }
 
 impl Inode {
     pub fn of(status: &Status) -> Inode {
-        Inode { id: status.id(), kind: status.kind }
+        Inode { id: status.id(), class: status.class() }
     }
 }
 
 /// Identifies an entry of a [`Model`] for as long as it exists, whatever its path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct NameId(usize);
+pub(super) struct NameId(u32);
 
 const ROOT: NameId = NameId(0);
+const LAST: NameId = NameId(u32::MAX);
+/// Stands for the inode of an entry that is no copy of any.
+const UNPAIRED: FileId = FileId { device: u64::MAX, inode: u64::MAX };
 
 /// An entry at the target.
 #[derive(Debug)]
 struct Name {
     parent: NameId,
     name: Box<[u8]>,
-    kind: FileKind,
-    /// The source's inode that it is a copy of, and the birth time of that once a scan has seen it.
-    inode: Option<Inode>,
-    born: Option<Time>,
-    children: BTreeMap<Box<[u8]>, NameId>,
+    class: Class,
+    /// The source's inode that it is a copy of.
+    file: FileId,
+    /// Whether the [`Comparison`] that is under way has found it on the source.
+    is_kept: bool,
 }
 
 /// The entries of the target's tree. No entry stores its path, so a directory is renamed in one step.
+///
+/// To save memory, the two indexes have only 32 bits of their keys, and each match is checked against its entry.
 #[derive(Debug)]
 pub(super) struct Model {
     names: Vec<Name>,
     /// The positions in `names` whose entries were removed.
     unused: Vec<NameId>,
-    by_inode: BTreeSet<(FileId, NameId)>,
+    /// Each entry after its directory and the hash of its name.
+    by_name: BTreeSet<(NameId, u32, NameId)>,
+    by_inode: BTreeSet<(u32, NameId)>,
+    hasher: RandomState,
+    /// The birth times of the source's directories, once a scan has seen them.
+    born: HashMap<NameId, Time>,
     /// Whether the target's inode numbers must equal the source's. Otherwise directories are matched by path alone.
     keeps_inodes: bool,
 }
 
-/// The changes that turn the target's directory entries into the source's.
+/// The state of a comparison with a scan of the source.
+#[derive(Debug, Default)]
+pub(super) struct Comparison {
+    kept: Vec<NameId>,
+    /// The regular files that the target has, and that have a new name.
+    renamed: HashSet<Inode>,
+    replaced: Vec<Vec<u8>>,
+}
+
+/// The changes that turn the target's directory entries into the source's, besides adding the entries that aren't kept.
 #[derive(Debug, Default)]
 pub(super) struct Difference {
     /// Renamed files that keep none of their current paths, each with one of those paths.
@@ -61,8 +82,6 @@ pub(super) struct Difference {
     pub removed: Vec<Vec<u8>>,
     /// The inodes of the removed entries.
     pub unlinked: Vec<Inode>,
-    /// For each of the source's entries, whether the target has it.
-    pub is_kept: Vec<bool>,
     /// Directories that are kept, but now correspond to a different source inode.
     pub replaced: Vec<Vec<u8>>,
 }
@@ -70,29 +89,31 @@ pub(super) struct Difference {
 impl Model {
     /// Pairs the entries that the target has with the source's, by inode number in a managed volume, and otherwise by
     /// path, or by size and mtime. A wrong pairing costs only bandwidth, since the content is compared.
-    pub fn new(source: &[Item], target: &[Item], keeps_inodes: bool) -> Model {
-        let pairs = match keeps_inodes {
-            true => {
-                let device = source.first().map_or(0, |root| root.status.device);
-                target
-                    .iter()
-                    .map(|item| Inode::of(&item.status))
-                    .map(|inode| (inode, Inode { id: FileId { device, ..inode.id }, ..inode }))
-                    .collect()
-            }
-            false => pair(source, target),
-        };
-        let (name, kind, children) = (Box::default(), FileKind::Directory, BTreeMap::new());
-        let names = vec![Name { parent: ROOT, name, kind, inode: None, born: None, children }];
-        let mut model = Model { names, unused: Vec::new(), by_inode: BTreeSet::new(), keeps_inodes };
+    pub fn new(source: &Listing, target: &Listing, keeps_inodes: bool) -> Model {
+        let top = source.iter().next().filter(|root| root.path.is_empty()).map(|root| root.status);
+        let pairs = if keeps_inodes { HashMap::new() } else { pair(source, target) };
+        let mut names = Vec::with_capacity(source.len().max(target.len()) + 1);
+        names.push(Name {
+            parent: ROOT,
+            name: Box::default(),
+            class: Class::Directory,
+            file: UNPAIRED,
+            is_kept: false,
+        });
+        let (unused, by_name, by_inode, hasher, born) = Default::default();
+        let mut model = Model { names, unused, by_name, by_inode, hasher, born, keeps_inodes };
         for Item { path, status } in target.iter().filter(|item| !item.path.is_empty()) {
-            if let Some((id, inode)) = model.insert(path, status.kind).zip(pairs.get(&Inode::of(status))) {
-                model.assign(id, Some(*inode), None);
+            let file = match top.filter(|_| keeps_inodes) {
+                Some(top) => Some(FileId { device: top.device, inode: status.inode }),
+                None => pairs.get(&status.id()).copied(),
+            };
+            if let Some((id, file)) = model.insert(&path, status.class()).zip(file) {
+                model.assign(id, file, None);
             }
         }
         // The target creates the root when it accepts the tree.
-        if let Some(Item { status, .. }) = source.first().filter(|root| root.path.is_empty()) {
-            model.assign(ROOT, Some(Inode::of(status)), status.born);
+        if let Some(top) = top {
+            model.assign(ROOT, top.id(), top.born);
         }
         model
     }
@@ -103,18 +124,21 @@ impl Model {
     }
 
     pub fn child(&self, directory: NameId, name: &[u8]) -> Option<NameId> {
-        self.names[directory.0].children.get(name).copied()
+        let hash = self.hash(name);
+        let alike = self.by_name.range((directory, hash, ROOT)..=(directory, hash, LAST));
+        alike.map(|(.., id)| *id).find(|id| *self.entry(*id).name == *name)
     }
 
     pub fn path(&self, id: NameId) -> Vec<u8> {
-        let mut parts = Vec::from_iter(self.ancestors(id).map(|id| &*self.names[id.0].name));
+        let mut parts = Vec::from_iter(self.ancestors(id).map(|id| &*self.entry(id).name));
         parts.reverse();
         parts.join(&b'/')
     }
 
     /// The entries at which the target has a copy of an inode of the source.
     pub fn names_of(&self, file: FileId) -> impl Iterator<Item = NameId> {
-        self.by_inode.range((file, ROOT)..).take_while(move |(id, _)| *id == file).map(|(_, name)| *name)
+        let alike = self.by_inode.range((short(file), ROOT)..=(short(file), LAST));
+        alike.map(|(_, id)| *id).filter(move |id| self.entry(*id).file == file)
     }
 
     /// The paths of these entries.
@@ -122,15 +146,15 @@ impl Model {
         self.names_of(file).map(|id| self.path(id))
     }
 
-    /// Whether the target has a copy of this inode, of this kind.
-    pub fn has(&self, file: FileId, kind: FileKind) -> bool {
-        self.names_of(file).any(|id| self.names[id.0].kind == kind)
+    /// One of these entries that has the inode's class.
+    pub fn name_of(&self, inode: Inode) -> Option<NameId> {
+        self.names_of(inode.id).find(|id| self.entry(*id).class == inode.class)
     }
 
     /// The source's inode and its birth time, if the entry is a directory.
     pub fn directory(&self, id: NameId) -> Option<(FileId, Option<Time>)> {
-        let Name { inode, born, .. } = &self.names[id.0];
-        inode.filter(|inode| inode.kind == FileKind::Directory).map(|inode| (inode.id, *born))
+        let Name { file, class, .. } = *self.entry(id);
+        (class == Class::Directory && file != UNPAIRED).then(|| (file, self.born.get(&id).copied()))
     }
 
     /// Whether an entry is `directory`, which is not the root, or lies beneath it.
@@ -140,12 +164,13 @@ impl Model {
 
     /// The entries beneath one, each directory before its content.
     pub fn beneath(&self, id: NameId) -> impl Iterator<Item = NameId> {
-        let mut levels = vec![self.names[id.0].children.values()];
+        let children = |id| self.by_name.range((id, 0, ROOT)..=(id, u32::MAX, LAST));
+        let mut levels = vec![children(id)];
         std::iter::from_fn(move || {
             loop {
-                if let Some(id) = levels.last_mut()?.next() {
-                    levels.push(self.names[id.0].children.values());
-                    return Some(*id);
+                if let Some(&(.., id)) = levels.last_mut()?.next() {
+                    levels.extend((self.entry(id).class == Class::Directory).then(|| children(id)));
+                    return Some(id);
                 }
                 levels.pop();
             }
@@ -159,132 +184,149 @@ impl Model {
 
     /// Records a new entry.
     pub fn add(&mut self, Item { path, status }: &Item) {
-        if let Some(id) = self.insert(path, status.kind) {
-            self.assign(id, Some(Inode::of(status)), status.born);
+        if let Some(id) = self.insert(path, status.class()) {
+            self.assign(id, status.id(), status.born);
         }
     }
 
     /// Gives an entry a name that is free in a directory outside it. Returns its former directory and name.
     pub fn rename(&mut self, id: NameId, directory: NameId, name: &[u8]) -> (NameId, Vec<u8>) {
-        let entry = &mut self.names[id.0];
+        let entry = self.entry_mut(id);
         let (above, former) = (replace(&mut entry.parent, directory), replace(&mut entry.name, name.into()));
-        self.names[above.0].children.remove(&former);
-        self.names[directory.0].children.insert(name.into(), id);
+        self.by_name.remove(&(above, self.hash(&former), id));
+        self.by_name.insert((directory, self.hash(name), id));
         (above, former.into())
     }
 
-    /// Compares the model with a scan of the source, and drops the entries that are to be removed. `is_current` reports
-    /// whether the target's copy of a symbolic link or special file is up to date; these can't be changed in place.
-    /// A partial scan has a `scope`, the paths that it has looked at.
-    pub fn compare(
-        &mut self,
-        source: &[Item],
-        scope: Option<&BTreeSet<Vec<u8>>>,
-        is_current: impl Fn(&Status) -> bool,
-    ) -> Difference {
-        let mut kept: HashSet<&[u8]> = HashSet::with_capacity(source.len());
-        let mut replaced = Vec::new();
-        for Item { path, status } in source {
-            let Some(id) = self.find(path).filter(|id| self.names[id.0].kind == status.kind) else { continue };
-            let is_same = self.names[id.0].inode == Some(Inode::of(status));
-            let is_good = match status.kind {
-                FileKind::Directory => is_same || !self.keeps_inodes,
-                FileKind::Regular => is_same,
-                _ => is_same && is_current(status),
+    /// Compares the next entry of a scan with the target's, and returns whether that stays. A symbolic link or special
+    /// file can't be changed in place, so it stays only if its copy `is_current`.
+    pub fn keep(&mut self, comparison: &mut Comparison, Item { path, status }: &Item, is_current: bool) -> bool {
+        let inode = Inode::of(status);
+        let is_good = |id: &NameId| {
+            let Name { parent, class, file, .. } = *self.entry(*id);
+            let is_alike = match class {
+                Class::Directory => file == inode.id || !self.keeps_inodes,
+                Class::Regular => file == inode.id,
+                Class::Other => file == inode.id && is_current,
             };
-            if is_good && (parent(path).is_empty() || kept.contains(parent(path))) {
-                kept.insert(path);
-                self.assign(id, Some(Inode::of(status)), status.born);
-                replaced.extend((!is_same).then(|| path.clone()));
-            }
-        }
-        let is_kept: Vec<bool> = source.iter().map(|item| kept.contains(&item.path[..])).collect();
-        let files = |keeps: bool| {
-            let items = source.iter().zip(&is_kept).filter(move |(_, is_kept)| **is_kept == keeps);
-            items.filter(|(item, _)| item.status.kind == FileKind::Regular).map(|(item, _)| Inode::of(&item.status))
+            class == inode.class && is_alike && (parent == ROOT || self.entry(parent).is_kept)
         };
-        let mut renamed: HashSet<Inode> = files(false).collect();
-        if !renamed.is_empty() {
-            for inode in files(true) {
-                renamed.remove(&inode);
-            }
+        let Some(id) = self.find(path).filter(is_good) else {
+            comparison.renamed.extend(self.name_of(inode).filter(|_| inode.class == Class::Regular).map(|_| inode));
+            return false;
+        };
+        self.entry_mut(id).is_kept = true;
+        comparison.kept.push(id);
+        if self.assign(id, inode.id, status.born) != inode.id {
+            comparison.replaced.push(path.clone());
         }
-        let is_gone = |path: &Vec<u8>| !path.is_empty() && !kept.contains(&path[..]);
+        true
+    }
+
+    /// Ends a comparison, and drops the entries that it hasn't kept. A partial scan has a `scope`, the paths that it has
+    /// looked at.
+    pub fn drop_others(&mut self, comparison: Comparison, scope: Option<&BTreeSet<Vec<u8>>>) -> Difference {
+        let Comparison { kept, mut renamed, replaced } = comparison;
+        let is_gone = |id: &NameId| *id != ROOT && !self.entry(*id).is_kept;
+        renamed.retain(|inode| self.names_of(inode.id).all(|id| is_gone(&id) || self.entry(id).class != inode.class));
         let gone: BTreeSet<Vec<u8>> = match scope {
-            None => self.beneath(ROOT).map(|id| self.path(id)).filter(is_gone).collect(),
-            Some(scope) => scope.iter().filter(|path| is_gone(path)).flat_map(|path| self.within(path)).collect(),
+            None => self.beneath(ROOT).filter(is_gone).map(|id| self.path(id)).collect(),
+            Some(scope) => {
+                let tops = scope.iter().filter(|path| self.find(path).as_ref().is_some_and(is_gone));
+                tops.flat_map(|path| self.within(path)).collect()
+            }
         };
+        kept.into_iter().for_each(|id| self.entry_mut(id).is_kept = false);
         let (removed, mut stashed, mut unlinked) = (Vec::from_iter(gone.into_iter().rev()), Vec::new(), Vec::new());
         for path in &removed {
             let Some(inode) = self.remove(path) else { continue };
             stashed.extend(renamed.remove(&inode).then(|| (inode, path.clone())));
             unlinked.push(inode);
         }
-        Difference { stashed, removed, unlinked, is_kept, replaced }
+        Difference { stashed, removed, unlinked, replaced }
+    }
+
+    fn entry(&self, id: NameId) -> &Name {
+        &self.names[id.0 as usize]
+    }
+
+    fn entry_mut(&mut self, id: NameId) -> &mut Name {
+        &mut self.names[id.0 as usize]
+    }
+
+    fn hash(&self, name: &[u8]) -> u32 {
+        self.hasher.hash_one(name) as u32
     }
 
     /// An entry and the directories above it, without the root.
     fn ancestors(&self, id: NameId) -> impl Iterator<Item = NameId> {
-        std::iter::successors(Some(id), |id| Some(self.names[id.0].parent)).take_while(|id| *id != ROOT)
+        std::iter::successors(Some(id), |id| Some(self.entry(*id).parent)).take_while(|id| *id != ROOT)
     }
 
-    fn insert(&mut self, path: &[u8], kind: FileKind) -> Option<NameId> {
-        let (above, name): (_, Box<[u8]>) = (self.find(parent(path))?, last_name(path).into());
-        let entry =
-            Name { parent: above, name: name.clone(), kind, inode: None, born: None, children: BTreeMap::new() };
-        let id = self.unused.pop().unwrap_or(NameId(self.names.len()));
-        match self.names.get_mut(id.0) {
+    fn insert(&mut self, path: &[u8], class: Class) -> Option<NameId> {
+        let (above, name) = (self.find(parent(path))?, last_name(path));
+        let entry = Name { parent: above, name: name.into(), class, file: UNPAIRED, is_kept: false };
+        let id = self.unused.pop().or_else(|| self.names.len().try_into().ok().map(NameId))?;
+        match self.names.get_mut(id.0 as usize) {
             Some(unused) => *unused = entry,
             None => self.names.push(entry),
         }
-        self.names[above.0].children.insert(name, id);
+        self.by_name.insert((above, self.hash(name), id));
         Some(id)
     }
 
     /// Removes an entry that has none beneath it, and returns its inode.
     fn remove(&mut self, path: &[u8]) -> Option<Inode> {
         let id = self.find(path)?;
-        let (above, name) = (self.names[id.0].parent, std::mem::take(&mut self.names[id.0].name));
-        self.names[above.0].children.remove(&name);
+        let entry = self.entry_mut(id);
+        let (above, name, class) = (entry.parent, take(&mut entry.name), entry.class);
+        self.by_name.remove(&(above, self.hash(&name), id));
         self.unused.push(id);
-        self.assign(id, None, None)
+        Some(Inode { id: self.assign(id, UNPAIRED, None), class }).filter(|inode| inode.id != UNPAIRED)
     }
 
     /// Returns the entry's former inode.
-    fn assign(&mut self, id: NameId, inode: Option<Inode>, born: Option<Time>) -> Option<Inode> {
-        self.names[id.0].born = born;
-        let former = replace(&mut self.names[id.0].inode, inode);
-        if former != inode {
-            if let Some(former) = former {
-                self.by_inode.remove(&(former.id, id));
-            }
-            self.by_inode.extend(inode.map(|inode| (inode.id, id)));
+    fn assign(&mut self, id: NameId, file: FileId, born: Option<Time>) -> FileId {
+        if self.entry(id).class == Class::Directory {
+            self.born.remove(&id);
+            self.born.extend(born.map(|born| (id, born)));
+        }
+        let former = replace(&mut self.entry_mut(id).file, file);
+        if former != file {
+            self.by_inode.remove(&(short(former), id));
+            self.by_inode.extend((file != UNPAIRED).then_some((short(file), id)));
         }
         former
     }
 }
 
+/// The key of an inode in the index. Some file systems vary only the high bits.
+fn short(file: FileId) -> u32 {
+    (file.inode ^ file.inode >> 32) as u32
+}
+
 /// Maps regular files on the target, one to one, to the source files that they will be updated to match.
-fn pair(source: &[Item], target: &[Item]) -> HashMap<Inode, Inode> {
-    fn files(items: &[Item]) -> impl Iterator<Item = &Item> {
-        items.iter().filter(|item| item.status.kind == FileKind::Regular)
+fn pair(source: &Listing, target: &Listing) -> HashMap<FileId, FileId> {
+    fn files(items: &Listing) -> impl Iterator<Item = Status> {
+        items.iter().map(|item| item.status).filter(|status| status.class() == Class::Regular)
     }
-    let mut names: HashMap<Inode, u32> = HashMap::new();
-    files(target).for_each(|item| *names.entry(Inode::of(&item.status)).or_default() += 1);
+    let mut names: HashMap<FileId, u32> = HashMap::new();
+    files(target).filter(|it| it.links > 1).for_each(|it| *names.entry(it.id()).or_default() += 1);
     // Skip files with hard links outside the tree: writing to them would change data outside the volume.
-    let usable = || files(target).filter(|item| names[&Inode::of(&item.status)] >= item.status.links);
-    let by_path: HashMap<_, _> = usable().map(|item| (&item.path, Inode::of(&item.status))).collect();
-    let by_version: HashMap<_, _> =
-        usable().map(|Item { status, .. }| ((status.size, status.modified), Inode::of(status))).collect();
-    let (mut pairs, mut taken) = (HashMap::new(), HashSet::new());
-    let at_same_path = files(source).map(|item| (item, by_path.get(&item.path)));
-    let alike = files(source).map(|item| (item, by_version.get(&(item.status.size, item.status.modified))));
-    for (item, theirs) in at_same_path.chain(alike) {
-        if let Some(theirs) = theirs.filter(|theirs| !pairs.contains_key(*theirs))
-            && taken.insert(Inode::of(&item.status))
-        {
-            pairs.insert(*theirs, Inode::of(&item.status));
+    let is_usable = |it: &Status| it.class() == Class::Regular && *names.get(&it.id()).unwrap_or(&1) >= it.links;
+    let (mut pairs, mut taken) = (HashMap::with_capacity(target.len()), HashSet::with_capacity(target.len()));
+    let mut add = |pairs: &mut HashMap<_, _>, theirs: FileId, ours: &Status| {
+        if ours.class() == Class::Regular && !pairs.contains_key(&theirs) && taken.insert(ours.id()) {
+            pairs.insert(theirs, ours.id());
         }
+    };
+    for (theirs, ours) in target.beside(source).filter(|(theirs, _)| is_usable(&theirs.status)) {
+        ours.inspect(|ours| add(&mut pairs, theirs.status.id(), ours));
+    }
+    let unpaired = files(target).filter(|it| is_usable(it) && !pairs.contains_key(&it.id()));
+    let by_version = HashMap::<_, _>::from_iter(unpaired.map(|it| ((it.size, it.modified), it.id())));
+    for ours in files(source).take_while(|_| !by_version.is_empty()) {
+        by_version.get(&(ours.size, ours.modified)).inspect(|theirs| add(&mut pairs, **theirs, &ours));
     }
     pairs
 }

@@ -36,6 +36,7 @@ use crate::copies::mark::{CopyState, Mark};
 use crate::copies::storage::Location;
 use crate::files::access::{Account, Permissions};
 use crate::files::content::{BlockSize, Digest, Hashes};
+use crate::files::listing::Listing;
 use crate::files::metadata::Metadata;
 use crate::files::scan::{Item, Selection};
 use crate::files::status::{FileKind, Time};
@@ -182,7 +183,7 @@ pub(super) enum Response {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Examined {
     /// Its entries; none if it doesn't exist.
-    pub items: Vec<Item>,
+    pub items: Listing,
     /// The file systems that it has or will get, by the path of their mount point in the tree, outer ones first.
     pub spaces: Vec<(ByteBuf, Space)>,
     /// The marks of its directories.

@@ -18,6 +18,7 @@ use crate::copies::root::Root;
 use crate::copies::storage::{Storage, create_private_dir};
 use crate::error::{At, Result, StorageError, is_gone};
 use crate::files::content::Digest;
+use crate::files::listing::Listing;
 use crate::files::scan::Item;
 use crate::files::tree::{DirHandle, parent};
 
@@ -36,21 +37,21 @@ impl Transfer {
     pub(super) fn plan_rescue(
         &mut self,
         (id, root): (TreeId, &Root),
-        ours: &[Item],
-        changed: &[&Item],
+        ours: &Listing,
+        changed: &[Item],
     ) -> Result<std::result::Result<Vec<ByteBuf>, Conflict>> {
-        if let Some(conflict) = self.check_unused(root, changed)? {
+        if let Some(conflict) = self.check_unused(root, &changed.iter().cloned().collect())? {
             return Ok(Err(conflict));
         }
         let changed = Vec::from_iter(changed.iter().filter(|item| item.status.holds_data()));
         // A renamed file keeps its mtime, which files that were written together share.
         let places = HashSet::<_>::from_iter(changed.iter().map(|it| (&it.path, it.status.size)));
         let versions = HashSet::<_>::from_iter(changed.iter().map(|it| (it.status.modified, it.status.size)));
-        let may_be_twin = |Item { path, status }: &&Item| {
+        let may_be_twin = |Item { path, status }: &Item| {
             status.holds_data()
                 && (places.contains(&(path, status.size)) || versions.contains(&(status.modified, status.size)))
         };
-        let digest = |item: &Item| root.folder.file(&item.path, false).and_then(|it| Digest::of_file(&it)).ok();
+        let digest = |item: Item| root.folder.file(&item.path, false).and_then(|it| Digest::of_file(&it)).ok();
         let known = HashSet::<_>::from_iter(ours.iter().filter(may_be_twin).filter_map(digest));
         let mut unique = Vec::new();
         for batch in changed.chunks(COMPARE_BATCH) {

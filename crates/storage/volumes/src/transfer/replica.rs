@@ -24,10 +24,11 @@ use crate::copies::storage::{Location, Storage};
 use crate::error::{At, Result, StorageError, busy};
 use crate::files::content::{Blocks, Digest};
 use crate::files::flags;
+use crate::files::listing::Listing;
 use crate::files::metadata::{self, Handle, Metadata};
-use crate::files::scan::{self, Item, Selection};
+use crate::files::scan::{self, Selection};
 use crate::files::status::{FileKind, Status, Time};
-use crate::files::tree::{DirHandle, is_within, moved, parent};
+use crate::files::tree::{DirHandle, is_within, last_name, moved, parent};
 use crate::image::InodeGoal;
 
 /// With more changed entries than this, one syncfs(2) is faster than an fsync(2) of each.
@@ -67,18 +68,31 @@ impl ExaminedTree {
         if root.is_none() && matches!(spec.location, Location::Image(_)) {
             storage.require_reservations()?;
         }
-        let items = root.as_ref().map_or(Ok(Vec::new()), |root| root.scan(&spec.selection))?;
+        // Neither an error nor a remedy may name a path at which the user finds nothing.
+        root.iter().try_for_each(Root::reinstate)?;
+        let (mut items, mut directories, mut marked) = (Listing::default(), Vec::new(), Vec::new());
+        let (mut inodes, mut memory) = (Inodes::default(), storage.memory.share());
+        if let Some(root) = &root {
+            root.walk(&spec.selection, |item| {
+                memory.add(last_name(&item.path)).at(|| root.shown(&[]))?;
+                inodes.add(&item.status);
+                marked.extend((is_single || is_marked(&item)).then(|| item.path.clone()));
+                directories.extend((item.status.kind == FileKind::Directory).then(|| item.path.clone()));
+                items.push(item);
+                Ok(())
+            })?;
+        }
         let outer = match &spec.location {
             Location::Directory(_) => storage.look_up(&storage.path(&spec.location)?)?.space,
             _ => storage.own_space()?,
         };
         let (mut spaces, mut marks) = (vec![(Vec::new().into(), outer)], Vec::new());
         if let Some(Root { folder, .. }) = &root {
-            for item @ Item { path, .. } in items.iter().filter(|item| item.status.kind == FileKind::Directory) {
+            for path in &directories {
                 marks.extend(
                     Mark::read(folder, path).at(|| folder.shown(path))?.map(|mark| (path.clone().into(), mark)),
                 );
-                if is_marked(item) && !path.is_empty() {
+                if marked.contains(path) && !path.is_empty() {
                     spaces.push((
                         path.clone().into(),
                         folder.descend(path).and_then(Space::of).at(|| folder.shown(path))?,
@@ -86,11 +100,7 @@ impl ExaminedTree {
                 }
             }
         }
-        let marked: Vec<_> =
-            items.iter().filter(|item| is_single || is_marked(item)).map(|item| item.path.clone()).collect();
-        let is_empty = !is_single && items.iter().all(is_marked);
-        let mut inodes = Inodes::default();
-        items.iter().for_each(|item| inodes.add(&item.status));
+        let is_empty = !is_single && items.len() == marked.len();
         let examined = Examined { items, spaces, marks };
         let is_consistent = examined.is_consistent();
         let seal =

@@ -10,6 +10,7 @@ use super::model::{Model, NameId};
 use crate::copies::root::Root;
 use crate::error::{At, Result, is_gone};
 use crate::files::by_inode;
+use crate::files::listing::walk_order;
 use crate::files::scan::{self, Item, Selection};
 use crate::files::status::{FileId, FileKind, Status, Time};
 use crate::files::tree::{join, last_name, parent};
@@ -129,6 +130,6 @@ fn in_walk_order(found: BTreeMap<Vec<u8>, Status>) -> Vec<Item> {
             items.push(Item { path, status });
         }
     }
-    items.sort_by(|a, b| a.path.split(|byte| *byte == b'/').cmp(b.path.split(|byte| *byte == b'/')));
+    items.sort_by(|a, b| walk_order(&a.path, &b.path));
     items
 }

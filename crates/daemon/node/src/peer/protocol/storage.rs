@@ -76,3 +76,22 @@ pub enum BindOutcome {
     /// That node has the origin on shared storage.
     Shared,
 }
+
+/// The response to a request for the changes of a bind.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BindChanges {
+    pub state: OriginState,
+    /// The relative paths to remove from the copy; `None` if nothing was sent.
+    pub removed: Option<Vec<api::FilePath>>,
+}
+
+/// The state of a bind's origin at one time. Only its node interprets it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OriginState {
+    /// A hash of its entries' statuses; `None` if one has changed too recently to be sure of.
+    pub fingerprint: Option<u64>,
+    /// Its device and inode number.
+    pub top: (u64, u64),
+    /// All later changes have at least this `ctime`.
+    pub since_ms: u64,
+}

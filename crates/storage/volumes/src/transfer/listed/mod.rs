@@ -31,15 +31,17 @@ use std::sync::Arc;
 use file_record::{Access, Page, Version};
 use rustix::fs::FileType;
 
+use super::known::Stamp;
 use super::protocol::Summary;
 use super::write_protection::WriteProtection;
 use super::{Conflict, Transfer};
+use crate::copies::allowance::Share;
 use crate::copies::lookup::Space;
 use crate::copies::root::Root;
 use crate::copies::storage::{Location, relative};
-use crate::error::{Result, StorageError};
+use crate::error::{At, Result, StorageError};
 use crate::files::content::BlockSize;
-use crate::files::status::{FileId, FileKind, Status, Time};
+use crate::files::status::{Class, FileId, FileKind, Status};
 use crate::files::tree::parent;
 use crate::files::users::{self, User};
 use crate::tracking::Tracker;
@@ -110,6 +112,9 @@ pub(super) struct Listed {
     spec: ListSpec,
     root: Root,
     entries: BTreeMap<Key, Entry>,
+    memory: Share,
+    /// Set once the daemon has no memory for further entries.
+    shortage: Option<StorageError>,
     versions: HashSet<Version>,
     unplanned: BTreeMap<Key, Cause>,
     /// The paths to send, with the source's entries when they were planned.
@@ -131,7 +136,7 @@ pub(super) struct Listed {
     places: Option<HashMap<Vec<u8>, Option<Place>>>,
     /// The parents and permissions for which the exposure is checked.
     exposed: HashSet<(Vec<u8>, u32, u32, u32)>,
-    /// The part of the job's record that the target lacks, and whether it has the start.
+    /// The part of the job's record that the target lacks, in compressed pages, and whether it has the start.
     record: (Vec<Vec<u8>>, bool),
     /// The versions that the two nodes are left with, and that the record lacks.
     new_versions: Vec<Version>,
@@ -202,21 +207,13 @@ enum Standing {
 struct Identity {
     id: FileId,
     born_ns: u32,
-    kind: Kind,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Kind {
-    Regular,
-    Directory,
-    Other,
+    class: Class,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Seen {
-    changed: Time,
-    size: u64,
-    /// Whether any later change alters one of the two.
+    stamp: Option<Stamp>,
+    /// Whether any later change alters it.
     is_settled: bool,
 }
 
@@ -230,18 +227,17 @@ struct Place {
 
 impl Identity {
     fn of(status: &Status) -> Identity {
-        let kind = match status.kind {
-            FileKind::Regular => Kind::Regular,
-            FileKind::Directory => Kind::Directory,
-            _ => Kind::Other,
-        };
-        Identity { id: status.id(), born_ns: status.born.map_or(0, |born| born.1), kind }
+        Identity { id: status.id(), born_ns: status.born.map_or(0, |born| born.1), class: status.class() }
     }
 }
 
 impl Seen {
+    fn of(status: &Status, is_settled: bool) -> Seen {
+        Seen { stamp: Stamp::of(status), is_settled }
+    }
+
     fn matches(&self, status: &Status) -> bool {
-        (self.changed, self.size) == (status.changed, status.size)
+        self.stamp.is_some() && self.stamp == Stamp::of(status)
     }
 }
 
@@ -260,6 +256,8 @@ impl Transfer {
             spec,
             root: self.open(&Location::directory(Path::new("/")))?,
             entries: BTreeMap::new(),
+            memory: self.storage.memory.share(),
+            shortage: None,
             versions: HashSet::new(),
             unplanned: BTreeMap::new(),
             unsent: BTreeMap::new(),
@@ -286,7 +284,9 @@ impl Transfer {
 
     /// Adds to the claim of an absolute path without symbolic links.
     pub fn claim(&mut self, path: &Path, claim: Claim) {
-        let Some(listed) = self.listed.as_mut().filter(|listed| !listed.is_excluded(path)) else { return };
+        let Some(listed) = self.listed.as_mut().filter(|it| !it.is_excluded(path) && it.shortage.is_none()) else {
+            return;
+        };
         let key = listed.add(relative(path), claim, Cause::Claim);
         if claim.contains(Claim::GROWING) || listed.entries[&key].claim.contains(Claim::HELD) {
             listed.open.insert(key);
@@ -312,11 +312,9 @@ impl Transfer {
         self.listed.iter_mut().for_each(|listed| listed.versions.extend(versions));
     }
 
-    /// Adds bytes to the record that the target stores for the job.
-    pub fn extend_record(&mut self, bytes: Vec<u8>) {
-        if let Some(listed) = &mut self.listed {
-            listed.record.0.push(bytes);
-        }
+    /// Adds a page to the record that the target stores for the job.
+    pub fn extend_record(&mut self, page: &Page) {
+        self.listed.iter_mut().for_each(|listed| listed.extend_record(page));
     }
 
     /// Plans the paths that were claimed since the last call.
@@ -377,13 +375,21 @@ impl Listed {
         self.is_complete = false;
     }
 
+    fn extend_record(&mut self, page: &Page) {
+        self.record.0.push(lz4_flex::block::compress_prepend_size(&page.encode()).as_slice().into());
+    }
+
     fn is_excluded(&self, path: &Path) -> bool {
         self.spec.excluded.iter().any(|excluded| path.starts_with(excluded))
     }
 
     /// Claims a path, and has it planned with the directories above it.
     fn add(&mut self, path: &[u8], claim: Claim, cause: Cause) -> Key {
-        let key = self.entries.get_key_value(path).map_or_else(|| path.into(), |(key, _)| Arc::clone(key));
+        let known = self.entries.get_key_value(path).map(|(key, _)| Arc::clone(key));
+        if let (None, None) = (&known, &self.shortage) {
+            self.shortage = self.memory.add(path).at(|| self.root.shown(parent(path))).err();
+        }
+        let key = known.unwrap_or_else(|| path.into());
         let entry = self.entries.entry(Arc::clone(&key)).or_default();
         let gained = claim - entry.claim;
         if gained.contains(Claim::WRITTEN) && !entry.theirs.is_followed() {
@@ -408,14 +414,14 @@ impl Listed {
     fn adopt(&mut self, path: &[u8]) {
         if !self.entries[path].claim.contains(Claim::WRITTEN) && self.spec.purpose.moves_job() {
             let entries = vec![([b"/", path].concat().into(), Access::WRITTEN)];
-            self.record.0.push(Page { entries, ..Page::default() }.encode());
+            self.extend_record(&Page { entries, ..Page::default() });
         }
         self.add(path, Claim::WRITTEN, Cause::Claim);
     }
 
     /// The target's names of the regular files with this device and inode number.
     fn names_of(&self, id: FileId) -> impl Iterator<Item = &(Identity, Key)> {
-        let first = (Identity { id, born_ns: 0, kind: Kind::Regular }, Key::default());
+        let first = (Identity { id, born_ns: 0, class: Class::Regular }, Key::default());
         self.names.range(first..).take_while(move |(file, _)| file.id == id)
     }
 

@@ -68,6 +68,7 @@ impl Listed {
             }
         }
         while !self.unplanned.is_empty() {
+            self.shortage.take().map_or(Ok(()), Err)?;
             transfer.connection.pace(0)?;
             let mut cases = Vec::new();
             for (key, cause) in Vec::from_iter(std::iter::from_fn(|| self.unplanned.pop_first()).take(BATCH)) {
@@ -349,7 +350,7 @@ impl Listed {
         let above = parent(&case.key);
         let is_covered = self.theirs(above).is_followed() && !self.entries[above].claim.is_empty();
         let is_top = !is_covered && self.exposed.insert((above.to_vec(), status.mode & 0o77, status.uid, status.gid));
-        transfer.exposure.add_items(&self.root, true, |_| is_top, &[Item { path: case.key.to_vec(), status }])
+        transfer.exposure.add_items(&self.root, true, |_| is_top, [Item { path: case.key.to_vec(), status }])
     }
 
     /// Adds the entries of the directories whose content is needed, or has changed without claims of its own.
@@ -379,7 +380,7 @@ impl Listed {
             let is_needed = claim.contains(Claim::CONTENTS) && entry.seen.is_none() && !is_repository;
             let Some(status) = directory.filter(|_| is_renamed || is_needed) else { continue };
             let is_settled = status.is_settled(Time::now());
-            self.entry(key).seen = Some(Seen { changed: status.changed, size: status.size, is_settled });
+            self.entry(key).seen = Some(Seen::of(&status, is_settled));
             let inherited = *claim & Claim::CONTENTS | if is_renamed { Claim::WRITTEN } else { Claim::empty() };
             let cause = if is_renamed { Cause::Move } else { Cause::Claim };
             self.children(key)?.iter().for_each(|child| drop(self.add(child, inherited, cause)));

@@ -8,7 +8,7 @@ use std::path::Path;
 use file_record::Page;
 use rustix::fs::OFlags;
 
-use super::{Cause, Claim, Entry, Identity, Key, Kind, Listed, Purpose, Seen, Standing, Theirs, file_mark};
+use super::{Cause, Claim, Entry, Identity, Key, Listed, Purpose, Seen, Standing, Theirs, file_mark};
 use crate::copies::mark::CopyState;
 use crate::error::{At, Result, StorageError, busy, is_gone};
 use crate::files::content::{self, BlockSize, Blocks, Digest};
@@ -16,7 +16,7 @@ use crate::files::leases::Leases;
 use crate::files::metadata::{Handle, Metadata};
 use crate::files::ranges::WHOLE;
 use crate::files::scan::Item;
-use crate::files::status::{FileKind, Status, Time};
+use crate::files::status::{Class, FileKind, Status, Time};
 use crate::files::tree::{parent, proc_path};
 use crate::tracking::Tracker;
 use crate::transfer::connection::Connection;
@@ -71,8 +71,10 @@ impl Listed {
         });
         connection.queue(&Request::SelectList(self.spec.owner.clone(), block_size))?;
         let versions = Page { versions: std::mem::take(&mut self.new_versions), ..Page::default() };
-        self.record.0.extend((!versions.is_empty()).then(|| versions.encode()));
-        for bytes in std::mem::take(&mut self.record.0) {
+        let pages = std::mem::take(&mut self.record.0).into_iter();
+        let pages =
+            pages.map(|it| lz4_flex::block::decompress_size_prepended(&it).expect("the list has compressed it"));
+        for bytes in pages.chain((!versions.is_empty()).then(|| versions.encode())) {
             connection.queue(&Request::Record {
                 bytes: bytes.into(),
                 is_start: !std::mem::replace(&mut self.record.1, true),
@@ -106,7 +108,7 @@ impl Listed {
         }
         for key in std::mem::take(&mut pass.touched).iter().rev() {
             if matches!(self.theirs(key), Theirs::Directory(Standing::Jobs | Standing::New)) {
-                let sent = self.send_metadata(&mut pass, key, Kind::Directory);
+                let sent = self.send_metadata(&mut pass, key, Class::Directory);
                 self.unless_gone(&pass, key, sent)?;
             }
         }
@@ -121,7 +123,7 @@ impl Listed {
     pub fn leave(&self) {
         let written = self.entries.iter().filter(|(_, entry)| self.state_on_target(entry.claim) == CopyState::Complete);
         for (key, entry) in written {
-            let Theirs::Sent(identity @ Identity { kind: Kind::Regular, .. }) = entry.theirs else { continue };
+            let Theirs::Sent(identity @ Identity { class: Class::Regular, .. }) = entry.theirs else { continue };
             let mark = |(file, status): (File, Status)| match entry.seen.is_some_and(|seen| seen.matches(&status)) {
                 true => file_mark::set(&file, &self.spec.owner, CopyState::Stale),
                 false => Ok(()),
@@ -188,9 +190,9 @@ impl Listed {
             ) => {
                 return Ok(());
             }
-            (Theirs::Directory(_), Some(Identity { kind: Kind::Directory, .. })) => return Ok(()),
+            (Theirs::Directory(_), Some(Identity { class: Class::Directory, .. })) => return Ok(()),
             (Theirs::Sent(theirs), Some(ours)) if theirs == ours => return Ok(()),
-            (Theirs::Former { is_reusable: true, is_marked }, Some(ours @ Identity { kind: Kind::Regular, .. }))
+            (Theirs::Former { is_reusable: true, is_marked }, Some(ours @ Identity { class: Class::Regular, .. }))
                 if self.name_of(ours).is_none() && !renamed.contains(&ours) =>
             {
                 pass.reused.extend(is_marked.then_some(ours));
@@ -218,7 +220,7 @@ impl Listed {
 
     fn set_sent(&mut self, key: &Key, ours: Identity) {
         (self.entry(key).theirs, self.entry(key).seen) = (Theirs::Sent(ours), None);
-        self.names.extend((ours.kind == Kind::Regular).then(|| (ours, key.clone())));
+        self.names.extend((ours.class == Class::Regular).then(|| (ours, key.clone())));
     }
 
     fn touch_parent(&self, pass: &mut Pass<'_>, key: &[u8]) {
@@ -229,7 +231,7 @@ impl Listed {
     fn fetch_hashes(&mut self, pass: &mut Pass<'_>, batch: &[(&Key, Identity)]) -> Result<()> {
         let mut wanted = HashMap::new();
         for (key, ours) in
-            batch.iter().filter(|(_, ours)| ours.kind == Kind::Regular && !self.summaries.contains_key(ours))
+            batch.iter().filter(|(_, ours)| ours.class == Class::Regular && !self.summaries.contains_key(ours))
         {
             if let Some(name) = self.name_of(*ours).filter(|_| !self.is_unchanged(key, *ours)) {
                 wanted.insert(*ours, name.to_vec().into());
@@ -261,16 +263,16 @@ impl Listed {
             self.create_parents(pass, key)?;
             self.touch_parent(pass, key);
         }
-        match ours.kind {
-            Kind::Regular if self.is_unchanged(key, ours) => Ok(()),
-            Kind::Regular => self.send_file(pass, key, ours),
+        match ours.class {
+            Class::Regular if self.is_unchanged(key, ours) => Ok(()),
+            Class::Regular => self.send_file(pass, key, ours),
             _ if is_absent => self.create(pass, key, ours),
-            Kind::Directory => {
+            Class::Directory => {
                 pass.touched.insert(key.clone());
                 // Its permissions protect the entries that follow.
-                self.send_metadata(pass, key, ours.kind)
+                self.send_metadata(pass, key, ours.class)
             }
-            Kind::Other => self.send_metadata(pass, key, ours.kind),
+            Class::Other => self.send_metadata(pass, key, ours.class),
         }
     }
 
@@ -279,7 +281,7 @@ impl Listed {
         let missing = Vec::from_iter(above.take_while(|path| !matches!(self.theirs(path), Theirs::Directory(_))));
         for path in missing.into_iter().rev() {
             let ours = self.root.status(path)?.map(|status| Identity::of(&status));
-            match ours.filter(|ours| ours.kind == Kind::Directory && self.theirs(path) == Theirs::Absent) {
+            match ours.filter(|ours| ours.class == Class::Directory && self.theirs(path) == Theirs::Absent) {
                 Some(ours) => self.create(pass, &path.into(), ours)?,
                 // The job has just replaced it.
                 None => return Err(rustix::io::Errno::NOENT).at(|| self.root.shown(path)),
@@ -299,22 +301,22 @@ impl Listed {
         };
         let (path, symlink) = (key.to_vec().into(), symlink.into());
         pass.connection.change(Change::Create { path, kind: status.kind, inode: status.inode, symlink })?;
-        match ours.kind {
-            Kind::Directory => self.entry(key).theirs = Theirs::Directory(Standing::New),
+        match ours.class {
+            Class::Directory => self.entry(key).theirs = Theirs::Directory(Standing::New),
             _ => self.set_sent(key, ours),
         }
         // Another job may use a directory before its entries are complete.
-        self.send_metadata(pass, key, ours.kind)
+        self.send_metadata(pass, key, ours.class)
     }
 
-    fn send_metadata(&self, pass: &mut Pass<'_>, key: &[u8], kind: Kind) -> Result<()> {
+    fn send_metadata(&self, pass: &mut Pass<'_>, key: &[u8], class: Class) -> Result<()> {
         let read = || {
             let pinned = File::from(self.root.folder.open_beneath(key, OFlags::PATH, 0)?);
             let status = Status::of(&pinned)?;
             let metadata = Metadata::read(&Handle::Path(proc_path(&pinned)), &status)?;
-            match Identity::of(&status).kind {
-                found if found != kind => Err(rustix::io::Errno::NOENT.into()),
-                Kind::Directory => Ok((status.kind, metadata.with_flags(&File::open(proc_path(&pinned))?)?)),
+            match status.class() {
+                found if found != class => Err(rustix::io::Errno::NOENT.into()),
+                Class::Directory => Ok((status.kind, metadata.with_flags(&File::open(proc_path(&pinned))?)?)),
                 _ => Ok::<_, io::Error>((status.kind, metadata)),
             }
         };
@@ -342,7 +344,7 @@ impl Listed {
             before.metadata = Some(Digest::of(&[]));
         }
 
-        let covers = |tracker: &&mut Tracker| tracker.covers(&[Item { path: Vec::new(), status }]);
+        let covers = |tracker: &&mut Tracker| tracker.covers(&status);
         let mut tracker = self
             .tracker
             .iter_mut()
@@ -373,7 +375,7 @@ impl Listed {
             tracker.clear(ours.id);
             self.tracked.insert(ours.id);
         }
-        self.entry(key).seen = Some(Seen { changed: status.changed, size: status.size, is_settled });
+        self.entry(key).seen = Some(Seen::of(&status, is_settled));
         if is_open || !status.is_settled(now) || status.size >= LARGE_BYTES || status.links > 1 {
             self.summaries.insert(ours, summary);
         }
