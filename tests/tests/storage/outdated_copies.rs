@@ -74,9 +74,9 @@ fn a_directory_that_has_left_is_retired_until_it_returns(fixture: &Fixture) {
 
     fixture.sh("B", &format!("echo by hand >{}/notes", fixture.await_retirement("B", "/srv/shop")));
     let refusal = migd(fixture, "move job B", REFUSED);
-    let remedy = refusal.split_once("run on node B: ").and_then(|(_, rest)| rest.lines().next()).expect(&refusal);
-    fixture.sh("B", &format!("mkdir /srv/shop.old; echo earlier >/srv/shop.old/notes; {remedy}"));
-    assert_eq!(fixture.sh("B", "cat /srv/shop.old*/notes | sort"), "by hand\nearlier\n");
+    let remedy = refusal.split_once("run on node B: ").and_then(|(_, rest)| rest.split(';').next()).expect(&refusal);
+    fixture.sh("B", &format!("echo earlier >/srv/shop.notes.old; {remedy}"));
+    assert_eq!(fixture.sh("B", "cat /srv/shop/orders /srv/shop.notes.old* | sort"), "1\n2\nby hand\nearlier\n");
     migd(fixture, "move job B", 0);
 }
 

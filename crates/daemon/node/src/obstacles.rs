@@ -386,13 +386,12 @@ impl Participants {
         let on_target = |code, path: &Path, what: &str, remedy: String| {
             Obstacle::new(code, format!("{} on node {target} {what}", path.display())).remedy(remedy)
         };
-        let discard = |path: &Path| match (volume.is_absolute(), volume.symlink_metadata()) {
+        // A mount point can't be renamed. The target is likely to be laid out as the source is.
+        let is_mounted = volume.symlink_metadata().is_ok_and(|found| is_mount_point(volume, &found));
+        let discard = |path: &Path| match (volume.is_absolute(), is_mounted) {
             (false, _) => format!("to discard that copy: migd volume prune --diverged {}", ShellWord(volume)),
-            // A mount point can't be renamed. The target is likely to be laid out as the source is.
-            (true, Ok(found)) if is_mount_point(volume, &found) => {
-                format!("move {} out of {} on node {target}", ShellWord(path), ShellWord(volume))
-            }
-            (true, _) => format!("to set that data aside, run on node {target}: {}", move_away(volume)),
+            (true, true) => format!("move {} out of {} on node {target}", ShellWord(path), ShellWord(volume)),
+            (true, false) => format!("to set that data aside, run on node {target}: {}", move_away(volume)),
         };
         let more_space = format!("free space on node {target}; migd volume prune deletes stale copies");
         match conflict {
@@ -401,7 +400,13 @@ impl Participants {
             }
             Conflict::Changed(path) => {
                 let what = "was modified after the volume left that node, and is not overwritten";
-                on_target("copy_changed", &path, what, discard(&path))
+                let mut remedy = discard(&path);
+                if let Some(name) = path.file_name().filter(|_| volume.is_absolute() && !is_mounted) {
+                    let beside = format!("{}.{}.old", ShellWord(volume), ShellWord(Path::new(name)));
+                    let command = format!("mv {} {beside} {KEEPING}", ShellWord(&path));
+                    remedy = format!("to set only that file aside, run on node {target}: {command}; or {remedy}");
+                }
+                on_target("copy_changed", &path, what, remedy)
             }
             Conflict::OtherVolume(path) => {
                 let remedy = format!(
@@ -570,9 +575,12 @@ pub fn into_error(context: &str, obstacles: &[Obstacle]) -> ApiError {
     ApiError { hint: obstacles.iter().find_map(|obstacle| obstacle.remedy.clone()), ..error }
 }
 
-/// The command that sets a file or directory aside. It keeps one that an earlier such command has left.
+/// With these options, mv(1) keeps what an earlier remedy has left at its destination.
+const KEEPING: &str = "-T --backup=numbered";
+
+/// The command that sets a file or directory aside.
 pub fn move_away(path: &Path) -> String {
-    format!("mv {0} {0}.old -T --backup=numbered", ShellWord(path))
+    format!("mv {0} {0}.old {KEEPING}", ShellWord(path))
 }
 
 fn is_mount_point(path: &Path, found: &std::fs::Metadata) -> bool {

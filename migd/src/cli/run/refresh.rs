@@ -11,7 +11,7 @@ use crate::cli::shared::{failure, output};
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "A job that has migrated has private copies of the files and directories that it mounts read-only \
-with -v. This copies them again, and the job keeps running. On their own node, it mounts again those that were replaced. \
+with -v. They follow their origins within seconds. This updates them at once, and compares their content. On their own node, it mounts again those that were replaced. \
 `migd restart` does both too."
 )]
 pub struct RefreshArgs {

@@ -83,9 +83,10 @@ pub fn follow(cluster: &Cluster, job: &Job, attempt: &Attempt, obstacles: Obstac
 
 /// Follows the remedy for a diverged copy, if that is why a command has failed. A rescue job or a revert leaves those.
 pub fn clear_divergence(turn: &Turn, said: &str) {
-    let remedies =
+    let mut remedies =
         texts(said).into_iter().filter(|text| text.contains("--diverged") || text.contains("set that data aside"));
-    if let Some(remedy) = remedies.flat_map(|text| parse(&text)).next() {
+    // The last alternative sets the whole copy aside.
+    if let Some(remedy) = remedies.find_map(|text| parse(&text).pop()) {
         run(turn, &remedy).expect("the remedy for a diverged copy works");
     }
 }
