@@ -72,7 +72,8 @@ pub fn follow(cluster: &Cluster, job: &Job, attempt: &Attempt, obstacles: Obstac
             return Ok(());
         };
         let remedies = Vec::from_iter(texts(&cause).iter().flat_map(|text| parse(text)));
-        match rng.choice(remedies).map(|remedy| run(&turn, &remedy)) {
+        let follow = |remedy| run(&turn, &remedy).inspect_err(|said| clear_divergence(&turn, said));
+        match rng.choice(remedies).map(follow) {
             Some(Err(error)) if obstacles == Obstacles::None || subject(&error) == subject(&cause) => {
                 Err(format!("the remedy of {cause} fails: {error}"))
             }

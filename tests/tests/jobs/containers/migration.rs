@@ -257,5 +257,6 @@ fn no_file_of_the_image_gets_the_inode_number_of_another() {
     let mut names = std::collections::HashMap::new();
     for (inode, name) in lists.iter().flat_map(|list| list.lines()).filter_map(|line| line.split_once(' ')) {
         assert_eq!(*names.entry(inode).or_insert(name), name, "inode {inode}");
+        assert!(inode.parse::<u64>().unwrap() < 1 << 53, "JavaScript would round {inode}");
     }
 }

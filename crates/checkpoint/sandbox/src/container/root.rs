@@ -103,7 +103,7 @@ impl Layers {
             namespaces::make_mounts_slave()?;
             let lower = self.image.iter().map(File::open).collect::<io::Result<Vec<_>>>()?;
             let (top, place) = lower.last().zip(self.image.last()).ok_or(io::ErrorKind::InvalidInput)?;
-            let padding = Padding::mount(self.inode_range, top.as_fd())?;
+            let padding = Padding::mount(self.inode_range, top.as_fd(), writable.as_fd())?;
             mounts::attach(writable.as_fd(), top.as_fd(), b"")?;
             let (upper, work) = (place.join("upper"), place.join("work"));
             if !work.exists() {
@@ -226,5 +226,34 @@ mod tests {
 
         let devices = [0, 1].map(|step| libc::makedev(0, 900 + step * Layers::DEVICE_STEP));
         assert_eq!(devices.map(|device| mount(6, Some(device))).each_ref().map(|(file, _)| file.dev()), devices);
+    }
+
+    #[test]
+    fn on_ext4_the_numbers_of_all_ranges_fit_into_53_bits() {
+        let directory = tempfile::tempdir().unwrap();
+        let [image, writable] = ["image", "writable"].map(|name| {
+            let path = directory.path().join(name);
+            let made = std::process::Command::new("mkfs.ext4").arg("-q").arg(&path).arg("16M").output().unwrap();
+            assert!(made.status.success(), "{made:?}");
+            let file = File::options().read(true).write(true).open(path).unwrap();
+            sys::fs::loop_device::LoopDevice::attach(file.as_fd()).unwrap()
+        });
+        let read = || {
+            namespaces::unshare(Namespaces::MOUNT)?;
+            namespaces::make_mounts_slave()?;
+            let disk = mounts::make("ext4", image.path().as_os_str().as_bytes(), b"")?;
+            mounts::attach(disk.as_fd(), File::open(&directory)?.as_fd(), b"")?;
+            let layer = directory.path().join("layer");
+            fs::create_dir(&layer).and_then(|()| fs::write(layer.join("file"), ""))?;
+            let inode = |inode_range| {
+                let layers = Layers { inode_range, ..Layers::new(vec![layer.clone()], writable.path().into(), false) };
+                let root = layers.open()?;
+                assert_eq!(fs::read_dir(format!("/proc/self/fd/{}", root.as_raw_fd()))?.count(), 1);
+                Ok(fs::metadata(format!("/proc/self/fd/{}/file", root.as_raw_fd()))?.ino())
+            };
+            [0, 1, 2, 3, 4, 20].into_iter().map(inode).collect::<io::Result<HashSet<u64>>>()
+        };
+        let inodes = helper_thread::run("ext4", read).unwrap();
+        assert!(inodes.len() == 6 && inodes.iter().all(|inode| *inode < 1 << 53), "{inodes:?}");
     }
 }
