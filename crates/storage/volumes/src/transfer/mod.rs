@@ -26,7 +26,7 @@
 //! * A point or a last round fails if another program has changed the target's tree.
 //! * When a round returns, its changes are durable at the target. A tree is marked as partial from before its first
 //!   change until then.
-//! * A transfer keeps about 300 bytes for each entry. Planning fails if the daemon has no room for that.
+//! * A transfer keeps a few hundred bytes for each entry. Planning fails if the daemon has no room for that.
 //! * An aborted transfer leaves nothing that it has created.
 
 mod changes;

@@ -387,7 +387,7 @@ impl Listed {
     fn add(&mut self, path: &[u8], claim: Claim, cause: Cause) -> Key {
         let known = self.entries.get_key_value(path).map(|(key, _)| Arc::clone(key));
         if let (None, None) = (&known, &self.shortage) {
-            self.shortage = self.memory.add(path).at(|| self.root.shown(parent(path))).err();
+            self.shortage = self.memory.add_listed(path).at(|| self.root.shown(parent(path))).err();
         }
         let key = known.unwrap_or_else(|| path.into());
         let entry = self.entries.entry(Arc::clone(&key)).or_default();
