@@ -139,8 +139,15 @@ impl Connection {
         }
         self.timers.stop(Timer::LossProbe);
         self.timers.stop(Timer::Reorder);
-        self.timers.set(Timer::Retransmit, env.now + self.rtt.rto());
+        self.timers.set(Timer::Retransmit, self.backed_off_timeout(env, since));
         Ok(())
+    }
+
+    /// One RTO from now, unless the user timeout of a wait that began at `since` ends earlier (Linux:
+    /// `tcp_clamp_rto_to_user_timeout`).
+    fn backed_off_timeout(&self, env: &Env<'_>, since: Instant) -> Instant {
+        let (user, backed_off) = (env.options.user_timeout, env.now + self.rtt.rto());
+        if user.is_zero() || self.orphan { backed_off } else { backed_off.min((since + user).max(env.now + RTO_MIN)) }
     }
 
     fn enter_loss(&mut self) {
@@ -233,7 +240,7 @@ impl Connection {
             self.probing.window_probes = self.probing.window_probes.saturating_add(1);
         }
         self.rtt.back_off();
-        self.timers.set(Timer::Persist, env.now + self.rtt.rto());
+        self.timers.set(Timer::Persist, self.backed_off_timeout(env, closed_at));
         Ok(())
     }
 

@@ -89,7 +89,8 @@ fn retransmission_stops_at_the_user_timeout() {
         let seen = wire.wait(29 * SECOND);
         assert!(seen.len() > 3 && seen.iter().all(|one| one.flags & RST == 0));
         assert_eq!(wire.state(id), State::Established);
-        wire.wait(60 * SECOND);
+        // It counts from the first retransmission, and doesn't wait for the next.
+        wire.wait(3 * SECOND);
         assert_eq!(wire.stack.status(id).error, Some(SocketError::TimedOut));
         assert!(wire.take().is_empty(), "as on Linux, no RST is sent");
     }
