@@ -5,7 +5,7 @@
 //! Control calls are intercepted if their arguments could refer to
 //! a TCP socket; for other fds the bridge lets the kernel execute them. Calls that would create an unmigratable socket
 //! or bypass this filter fail as on a kernel without the feature, so that programs use their fallback. This covers
-//! io_uring, Linux AIO, MPTCP, SCTP, machine-specific address families, the x32 ABI, and 32-bit socket calls.
+//! io_uring, Linux AIO, MPTCP, SCTP, machine-specific address families, the x32 ABI, and with the user-space engine 32-bit socket calls.
 //!
 //! Datagram, raw and packet sockets are kernel sockets in the job's network namespace, whose `eth0` the plane connects
 //! to the TUN device: see [`datagram`].
@@ -20,7 +20,7 @@ const BULK_BYTES: u32 = 8 << 10;
 
 /// The seccomp filter to install on a job's init, before it starts any program of the job.
 pub fn filter() -> Program {
-    let mut program = common(Action::Notify);
+    let mut program = common(Action::Notify, &I386_SOCKET_CALLS);
     program.if_number(&[libc::SYS_sendto], |program| {
         program.if_argument(3, libc::MSG_MORE.cast_unsigned(), &[libc::MSG_MORE], |program| {
             program.if_argument(2, !(BULK_BYTES - 1), &[0], |program| program.finish(Action::Notify));
@@ -73,7 +73,8 @@ pub fn filter() -> Program {
 
 /// The filter of the kernel engine, which traps no call that a server makes per connection.
 pub(crate) fn kernel_filter() -> Program {
-    let mut program = common(Action::Allow);
+    // A 32-bit program can't migrate, so its sockets needn't be ones that can.
+    let mut program = common(Action::Allow, &[]);
     let option = |program: &mut Assembler, level, names: &[i32], action| {
         program.if_argument(1, u32::MAX, &[level], |program| {
             program.if_argument(2, u32::MAX, names, |program| program.finish(action))
@@ -92,11 +93,13 @@ pub(crate) fn kernel_filter() -> Program {
     program.build()
 }
 
-/// The rules of both engines. `tcp` applies to the creation of a TCP socket.
-fn common(tcp: Action) -> Assembler {
+/// The rules of both engines. `tcp` applies to the creation of a TCP socket. The `i386_calls` fail.
+fn common(tcp: Action, i386_calls: &[i64]) -> Assembler {
     let mut program = Assembler::new();
     program.if_arch(ARCH_I386, |program| {
-        program.if_number(&I386_SOCKET_CALLS, |program| program.finish(Action::Errno(libc::ENOSYS)));
+        program.if_number(&[i386_calls, &[I386_IO_URING_SETUP]].concat(), |program| {
+            program.finish(Action::Errno(libc::ENOSYS))
+        });
         program.finish(Action::Allow);
     });
     program.if_number_has_bits(X32_BIT, |program| program.finish(Action::Errno(libc::ENOSYS)));
@@ -133,9 +136,10 @@ fn common(tcp: Action) -> Assembler {
     program
 }
 
-/// `socketcall`, `socket`, `bind`, `connect`, `listen`, `accept4` and `io_uring_setup` of the i386 table, and `splice`, `sendfile` and
+/// `socketcall`, `socket`, `bind`, `connect`, `listen` and `accept4` of the i386 table, and `splice`, `sendfile` and
 /// `sendfile64`, which could be used on a socket inherited from a 64-bit program.
-const I386_SOCKET_CALLS: [i64; 10] = [102, 359, 361, 362, 363, 364, 425, 313, 187, 239];
+const I386_SOCKET_CALLS: [i64; 9] = [102, 359, 361, 362, 363, 364, 313, 187, 239];
+const I386_IO_URING_SETUP: i64 = 425;
 
 /// Socket types come with `SOCK_NONBLOCK` and `SOCK_CLOEXEC` in the same argument.
 const TYPE_MASK: u32 = 0xf;
@@ -331,5 +335,7 @@ mod tests {
         assert_eq!(x32_socket, errno(libc::ENOSYS));
         assert_eq!(filter().evaluate(ARCH_I386, 102, [1, 0, 0, 0, 0, 0]), errno(libc::ENOSYS));
         assert_eq!(filter().evaluate(ARCH_I386, 4, [1, 0, 0, 0, 0, 0]), ALLOW);
+        assert_eq!(kernel_filter().evaluate(ARCH_I386, 102, [1, 0, 0, 0, 0, 0]), ALLOW);
+        assert_eq!(kernel_filter().evaluate(ARCH_I386, I386_IO_URING_SETUP, [0; 6]), errno(libc::ENOSYS));
     }
 }
