@@ -77,6 +77,19 @@ fn a_connection_that_awaits_accept_reopens_its_window() {
 }
 
 #[test]
+fn a_deferred_handshake_completes_without_syn_cookies() {
+    let fixture = Fixture::new();
+    let mut job = Python::start(&fixture, "A", "job", &["--tcp", KERNEL, "--sysctl", "net.ipv4.tcp_syncookies=0"]);
+    job.run("listener = socket.create_server(('', 99)); listener.setsockopt(6, socket.TCP_DEFER_ACCEPT, 120)");
+    let mut client = fixture.connect(addresses(&fixture, "job", 99)[0]).unwrap();
+    migd(&fixture, "move job B");
+    client.write_all(b"x").unwrap();
+    job.run("listener.settimeout(20)");
+    let seen = job.run("listener.accept()[0].recv(1), open('/proc/sys/net/ipv4/tcp_syncookies').read().strip()");
+    assert_eq!(seen, "(b'x', '0')");
+}
+
+#[test]
 fn a_socket_filter_is_an_obstacle() {
     let fixture = Fixture::new();
     let mut job = Python::start(&fixture, "A", "job", &["--tcp", KERNEL]);

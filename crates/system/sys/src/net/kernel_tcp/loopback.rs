@@ -20,6 +20,7 @@ use crate::{bpf_loader, socket};
 
 /// The index of the loopback interface in every namespace.
 pub(super) const INDEX: u32 = 1;
+const SYN_COOKIES: &str = "/proc/sys/net/ipv4/tcp_syncookies";
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `control` in tcp_loopback.bpf.c.
@@ -53,7 +54,7 @@ pub struct Loopback {
 impl Loopback {
     /// Attaches the program in the caller's network namespace.
     pub fn attach() -> io::Result<Loopback> {
-        if !std::fs::exists("/proc/sys/net/ipv4/tcp_syncookies")? {
+        if !std::fs::exists(SYN_COOKIES)? {
             return Err(io::Error::other("the kernel lacks CONFIG_SYN_COOKIES"));
         }
         let (shared, function) = (Shared::new()?, Layout::of_kernel()?.functions.assign_request);
@@ -68,7 +69,7 @@ impl Loopback {
 
     /// Returns a sender of packets, for a thread in the namespace.
     pub fn injector(&self) -> Injector<'_> {
-        Injector { shared: &self.shared, sockets: Default::default() }
+        Injector { shared: &self.shared, sockets: Default::default(), has_enabled_cookies: OnceCell::new() }
     }
 }
 
@@ -78,6 +79,16 @@ pub struct Injector<'a> {
     shared: &'a Shared<Control>,
     /// Raw sockets for IPv4 and IPv6.
     sockets: [OnceCell<OwnedFd>; 2],
+    /// Whether the namespace had SYN cookies turned off. They are on from the first [`Injector::accept`] until the drop.
+    has_enabled_cookies: OnceCell<bool>,
+}
+
+impl Drop for Injector<'_> {
+    fn drop(&mut self) {
+        if self.has_enabled_cookies.get() == Some(&true) {
+            drop(std::fs::write(SYN_COOKIES, "0"));
+        }
+    }
 }
 
 impl Injector<'_> {
@@ -96,6 +107,9 @@ impl Injector<'_> {
     /// ECONNREFUSED without a listener, and EAGAIN if its queue is full.
     pub fn accept(&self, flow: (SocketAddr, SocketAddr), handshake: Handshake, ack: &[u8]) -> io::Result<()> {
         let ((local, _), (mss, scales, sack, clocks)) = (flow, handshake);
+        // Without them, the kernel resets the connection.
+        let is_off = || std::fs::read_to_string(SYN_COOKIES).is_ok_and(|value| value.trim() == "0");
+        self.has_enabled_cookies.get_or_init(|| is_off() && std::fs::write(SYN_COOKIES, "1").is_ok());
         // The kernel rejects a smaller MSS here.
         let mss = mss.max(if local.is_ipv4() { 536 } else { 1220 });
         let ((their_scale, our_scale), (theirs, ours)) = (scales.unwrap_or_default(), clocks.unwrap_or_default());
