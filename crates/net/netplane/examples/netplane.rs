@@ -266,7 +266,7 @@ fn swap_on_demand(mut plane: NetPlane, net: &mut Net, control: &mut UnixStream, 
 /// Pre-copies all sockets and returns the delay until the next pre-copy.
 fn tell_all(plane: &NetPlane) -> Result<Option<Duration>, Failure> {
     let keys = plane.describe().into_iter().filter_map(|socket| socket.key).collect();
-    plane.preview(keys, true)?;
+    plane.preview(keys, Some(netplane::Recipient::Any))?;
     Ok(Some(Duration::from_millis(1)))
 }
 

@@ -97,7 +97,7 @@ pub struct Arrival {
 }
 
 impl Arrival {
-    /// Takes the images of idle connections. They should precede [`Arrival::create_sockets`] for the same keys.
+    /// Takes the images of connections. They should precede [`Arrival::create_sockets`] for the same keys.
     pub fn add_preview(&mut self, preview: NetPreview) -> io::Result<()> {
         if let Some(kernel) = &mut self.engine.kernel {
             self.engine.namespace.run(|| kernel.restore_early(&preview))?;
@@ -110,7 +110,9 @@ impl Arrival {
 
     /// Takes a message of a [`crate::QueueBatch`].
     pub fn add_queues(&mut self, message: &[u8]) -> Result<(), NetError> {
-        self.queues.apply_message(message)
+        let updates = crate::queues::decode(message)?;
+        self.engine.kernel.iter_mut().for_each(|kernel| kernel.follow_queues(&updates));
+        self.queues.apply(updates)
     }
 
     /// Returns non-blocking sockets, in order, that the process with this host PID gets as these fds. Returns fewer near the fd limit.
@@ -136,9 +138,15 @@ impl Arrival {
         if let Some(kernel) = &mut self.engine.kernel {
             kernel.unchanged = image.bridge.omitted().to_vec();
             kernel.set_placed(&is_placed);
+            kernel.follow_queues(&image.bridge.queue_updates);
         }
         if let Some(stack) = &mut image.stack {
             image.bridge.fill(stack, &mut self.queues)?;
+        }
+        match (&mut self.engine.kernel, std::mem::take(&mut image.bridge.progress)) {
+            (Some(kernel), progress) => kernel.expect_progress(progress, &mut self.queues)?,
+            (None, progress) if progress.is_empty() => {}
+            (None, _) => return Err(NetError::Corrupt("the image is for the kernel engine".to_owned())),
         }
         self.build_previews();
         self.pool.retain(is_placed);
@@ -155,6 +163,12 @@ impl Arrival {
         home: Option<(HomeConnection, u64)>,
     ) -> Result<(NetPlane, BTreeMap<SocketKey, OwnedFd>), NetError> {
         let thread = std::mem::take(&mut self.pool.thread);
+        // Freeing the copies of the data that early sockets have would take long.
+        let _freeing = scopeguard::guard(self.queues, |queues| {
+            if !queues.is_empty() {
+                drop(std::thread::Builder::new().name("queues".into()).spawn(move || drop(queues)));
+            }
+        });
         NetPlane::launch(
             config,
             (Start::Thaw(Box::new(image), self.pool, home), self.engine.kernel),

@@ -90,7 +90,7 @@ pub use eth0::udp_sockets::datagram_sockets;
 pub use filters::seccomp::filter;
 pub use home::{HomeConnection, HomeState, PeerNode, RelayStats, SharedHomeState};
 pub use image::NetImage;
-pub use image::preview::{NetPreview, Precopied};
+pub use image::preview::{NetPreview, Precopied, Recipient};
 pub(crate) use load::SocketLoad;
 pub use netstack::MemoryBudget;
 pub use plane::{NetPlane, PacketInlet, PendingFreeze, PortForwarder};

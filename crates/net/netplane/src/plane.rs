@@ -178,17 +178,17 @@ impl NetPlane {
         self.begin_freeze(false, false, |image| image)?.finish()
     }
 
-    /// Pre-copies the idle sockets among `keys` while the job runs. `reset` first discards earlier pre-copy state. This
+    /// Pre-copies the idle sockets among `keys` while the job runs. The first call of a migration names its recipient. This
     /// blocks the net thread, so pass only a few sockets at a time.
     ///
     /// # Errors
     /// [`NetError::Stopped`].
-    pub fn preview(&self, keys: Vec<SocketKey>, reset: bool) -> Result<NetPreview, NetError> {
-        self.request(|reply| Command::Precopy { keys, reset, reply })
+    pub fn preview(&self, keys: Vec<SocketKey>, first_for: Option<crate::Recipient>) -> Result<NetPreview, NetError> {
+        self.request(|reply| Command::Precopy { keys, first_for, reply })
     }
 
     /// Takes the next step of a round that pre-copies the queued data. The first round follows a [`NetPlane::preview`]
-    /// with `reset`. A freeze with `changed_only` then omits that data, so all messages must reach the target.
+    /// with a recipient. A freeze with `changed_only` then omits that data, so all messages must reach the target.
     ///
     /// # Errors
     /// [`NetError::Stopped`].

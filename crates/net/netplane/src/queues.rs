@@ -61,10 +61,10 @@ pub(crate) struct Span {
 /// Makes the target drop all but the last `keep` bytes of its copy, and append `bytes`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Update {
-    key: QueueKey,
-    keep: usize,
+    pub key: QueueKey,
+    pub keep: usize,
     #[serde(with = "serde_bytes")]
-    bytes: Vec<u8>,
+    pub bytes: Vec<u8>,
 }
 
 /// A step of a round, from [`crate::NetPlane::copy_queues`].
@@ -174,8 +174,8 @@ impl Copies {
         Copies { queues: FxHashMap::default(), room }
     }
 
-    pub fn apply_message(&mut self, message: &[u8]) -> Result<(), NetError> {
-        self.apply(codec::from_slice(message).map_err(|error| NetError::Corrupt(error.to_string()))?)
+    pub fn is_empty(&self) -> bool {
+        self.queues.is_empty()
     }
 
     pub fn apply(&mut self, updates: Vec<Update>) -> Result<(), NetError> {
@@ -195,6 +195,11 @@ impl Copies {
     pub fn take(&mut self, key: QueueKey, len: usize) -> Option<QueueCopy> {
         self.queues.remove(&key).filter(|copy| copy.len() == len)
     }
+}
+
+/// Decodes one of a batch's [messages](QueueBatch::messages).
+pub(crate) fn decode(message: &[u8]) -> Result<Vec<Update>, NetError> {
+    codec::from_slice(message).map_err(|error| NetError::Corrupt(error.to_string()))
 }
 
 impl QueueKey {
@@ -222,7 +227,7 @@ mod tests {
         ledger.end_round();
         let batch = std::mem::take(&mut ledger.batch);
         let messages = batch.messages().map(Result::unwrap).inspect(|message| assert!(message.len() < 1 << 20));
-        messages.map(|message| copies.apply_message(&message).map(|()| message.len())).sum()
+        messages.map(|message| copies.apply(decode(&message)?).map(|()| message.len())).sum()
     }
 
     proptest! {

@@ -14,6 +14,7 @@ use crate::capture::CaptureImage;
 use crate::edge::EdgeImage;
 use crate::home::RemoteStackImage;
 use crate::image::NetImage;
+use crate::kernel::progress::Progress;
 use crate::queues::Update;
 use crate::resolver::ResolverImage;
 use crate::stack::InnerImage;
@@ -42,12 +43,14 @@ struct StoredBridge<'a> {
     threads: Cow<'a, ThreadsImage>,
     #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
     queue_updates: Cow<'a, [Update]>,
+    #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
+    progress: Cow<'a, [Progress]>,
 }
 
 impl Serialize for NetImage {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let NetImage { stack, away, inner, bridge, resolver, edge, threads, recordings, packets: _ } = self;
-        let BridgeImage { next_key, sockets, precopied, queue_updates } = bridge;
+        let BridgeImage { next_key, sockets, precopied, queue_updates, progress } = bridge;
         let bridge = StoredBridge {
             next_key: *next_key,
             sockets: Borrowed(sockets),
@@ -56,6 +59,7 @@ impl Serialize for NetImage {
             edge: Borrowed(edge),
             threads: Borrowed(threads),
             queue_updates: Borrowed(queue_updates),
+            progress: Borrowed(progress),
         };
         let (stack, away) = (Borrowed(stack), Borrowed(away));
         StoredNet { stack, away, inner: Borrowed(inner), bridge, recordings: Borrowed(recordings) }
@@ -66,7 +70,7 @@ impl Serialize for NetImage {
 impl<'de> Deserialize<'de> for NetImage {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let StoredNet { stack, away, inner, bridge, recordings } = StoredNet::deserialize(deserializer)?;
-        let StoredBridge { next_key, sockets, precopied, resolver, edge, threads, queue_updates } = bridge;
+        let StoredBridge { next_key, sockets, precopied, resolver, edge, threads, queue_updates, progress } = bridge;
         Ok(NetImage {
             stack: stack.into_owned(),
             away: away.into_owned(),
@@ -76,6 +80,7 @@ impl<'de> Deserialize<'de> for NetImage {
                 sockets: sockets.into_owned(),
                 precopied: precopied.into_owned(),
                 queue_updates: queue_updates.into_owned(),
+                progress: progress.into_owned(),
             },
             resolver: resolver.into_owned(),
             edge: edge.into_owned(),

@@ -4,6 +4,7 @@
 
 use checkpoint::{IMAGE_VERSION, PREVIOUS_IMAGE_VERSION};
 use handoff::message::Hello;
+use netplane::Recipient;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,6 +25,7 @@ pub struct Features {
     pub kept_output: bool,
     /// The newest version of the process image that it reads.
     pub image_version: u32,
+    pub sockets: Recipient,
 }
 
 impl Counterpart {
@@ -34,9 +36,10 @@ impl Counterpart {
             features: FeatureList,
         }
         let Ok(Listed { features }) = rmp_serde::from_slice(payload) else { return Counterpart::File };
-        let FeatureList { post_copy, kept_output, image_version, .. } = features;
+        let FeatureList { post_copy, kept_output, image_version, socket_progress, .. } = features;
+        let sockets = if socket_progress { Recipient::KernelEngine } else { Recipient::Any };
         let image_version = image_version.unwrap_or(PREVIOUS_IMAGE_VERSION);
-        Counterpart::Shim(Features { post_copy, kept_output, image_version })
+        Counterpart::Shim(Features { post_copy, kept_output, image_version, sockets })
     }
 
     pub fn is_shim(self) -> bool {
@@ -46,15 +49,18 @@ impl Counterpart {
     pub fn features(self) -> Features {
         match self {
             Counterpart::Shim(features) => features,
-            Counterpart::File => {
-                Features { post_copy: false, kept_output: false, image_version: PREVIOUS_IMAGE_VERSION }
-            }
+            Counterpart::File => Features {
+                post_copy: false,
+                kept_output: false,
+                image_version: PREVIOUS_IMAGE_VERSION,
+                sockets: Recipient::Any,
+            },
         }
     }
 }
 
 /// Encodes the payload of this shim's `Hello`.
-pub fn shim_hello(hello: &Hello) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+pub fn shim_hello(hello: &Hello, sockets: Recipient) -> Result<Vec<u8>, rmp_serde::encode::Error> {
     #[derive(Serialize)]
     struct Listing<'a> {
         #[serde(flatten)]
@@ -65,6 +71,7 @@ pub fn shim_hello(hello: &Hello) -> Result<Vec<u8>, rmp_serde::encode::Error> {
         post_copy: checkpoint_memory::postcopy::is_supported(),
         kept_output: true,
         image_version: Some(IMAGE_VERSION),
+        socket_progress: sockets == Recipient::KernelEngine,
         page_batches: true,
         takes_packets: true,
         exec: true,
@@ -84,6 +91,8 @@ struct FeatureList {
     #[serde(default)]
     kept_output: bool,
     image_version: Option<u32>,
+    #[serde(default)]
+    socket_progress: bool,
     // Every shim sets the rest. Release 0.5 checks each flag before it uses the extension of that name.
     page_batches: bool,
     takes_packets: bool,
@@ -112,9 +121,10 @@ mod tests {
     #[test]
     fn the_hellos_of_a_shim_and_of_a_file_are_interchangeable() {
         let hello = Hello::new("A");
-        let payload = shim_hello(&hello).unwrap();
+        let payload = shim_hello(&hello, Recipient::KernelEngine).unwrap();
         let post_copy = checkpoint_memory::postcopy::is_supported();
-        let features = Features { post_copy, kept_output: true, image_version: IMAGE_VERSION };
+        let features =
+            Features { post_copy, kept_output: true, image_version: IMAGE_VERSION, sockets: Recipient::KernelEngine };
         assert_eq!(Counterpart::from_hello(&payload), Counterpart::Shim(features));
         assert_eq!(rmp_serde::from_slice::<Hello>(&payload).unwrap(), hello);
         assert_eq!(Counterpart::from_hello(&rmp_serde::to_vec_named(&hello).unwrap()), Counterpart::File);
@@ -123,13 +133,13 @@ mod tests {
     #[test]
     fn a_shim_of_the_previous_release_gets_its_image_version() {
         let payload = rmp_serde::to_vec_named(&json!({ "node": "A", "features": previous_features() })).unwrap();
-        let features = Features { post_copy: true, kept_output: false, image_version: 8 };
+        let features = Features { post_copy: true, kept_output: false, image_version: 8, sockets: Recipient::Any };
         assert_eq!(Counterpart::from_hello(&payload), Counterpart::Shim(features));
     }
 
     #[test]
     fn the_hello_has_each_flag_that_the_previous_release_checks() {
-        let hello: Value = rmp_serde::from_slice(&shim_hello(&Hello::new("A")).unwrap()).unwrap();
+        let hello: Value = rmp_serde::from_slice(&shim_hello(&Hello::new("A"), Recipient::Any).unwrap()).unwrap();
         for name in previous_features().as_object().unwrap().keys().filter(|name| *name != "post_copy") {
             assert_eq!(hello["features"][name], true, "{name}");
         }

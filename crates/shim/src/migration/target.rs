@@ -146,7 +146,10 @@ fn take(
     back: Option<&LocalHome<'_>>,
 ) -> anyhow::Result<Job> {
     tracing::info!(from = source.name, "receiving the job");
-    let peer = Peer::of_shim(stream.server())?;
+    let mut peer = Peer::of_shim(stream.server())?;
+    if shared.tcp_engine().is_ok_and(|engine| engine == api::TcpEngine::Kernel) {
+        peer.sockets = netplane::Recipient::KernelEngine;
+    }
     // From here on, every failure goes through the state machine, which reports it to the source.
     let (phase, event) = match Log::create(&shared.paths.output(), 0) {
         Ok(log) => {

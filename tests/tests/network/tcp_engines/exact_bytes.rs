@@ -25,7 +25,7 @@ type Client = fn(SocketAddr, u64, &Shared) -> io::Result<()>;
 
 #[test]
 fn through_each_pair_of_engines() {
-    migrate(1, [KERNEL, USER, USER, KERNEL]);
+    migrate(1, [KERNEL, KERNEL, USER, USER, KERNEL]);
 }
 
 #[test]

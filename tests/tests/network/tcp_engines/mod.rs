@@ -6,6 +6,7 @@ mod features;
 mod random_programs;
 mod states;
 mod unusual_sockets;
+mod used_connections;
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -13,6 +13,15 @@ use crate::bridge::{SocketImage, SocketKey};
 use crate::error::NetError;
 use crate::image::NetImage;
 
+/// The target of a pre-copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recipient {
+    /// A shim with any engine, or a checkpoint file.
+    Any,
+    /// A shim with the kernel engine, and of a release after 0.5. It also gets the active connections of that engine.
+    KernelEngine,
+}
+
 /// Images of some sockets of a job that is still running.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct NetPreview {

@@ -7,6 +7,7 @@ use netstack::State;
 use netstack::portable::Connection;
 use sys::net::kernel_tcp::{Inspector, Record, Role};
 
+use super::offsets::Offsets;
 use super::queues;
 use crate::bridge::socket_error;
 use crate::queues::Ledger;
@@ -51,7 +52,7 @@ pub(super) fn queued(record: &Record) -> (u32, u32) {
 
 /// The connection with its data, except what `ledger` takes. `now_ms` is from [`clock_ms`].
 pub(super) fn connection(
-    inspector: &Inspector,
+    (inspector, offsets): (&Inspector, &Offsets),
     record: &Record,
     now_ms: u64,
     mut ledger: Option<&mut Ledger>,
@@ -92,5 +93,6 @@ pub(super) fn connection(
     new.scales = at.wscale_ok.then_some((at.snd_wscale, at.rcv_wscale));
     new.timestamps = at.timestamps.map(|(offset, recent)| (recent, (now_ms as u32).wrapping_add(offset)));
     new.rtt = (at.srtt_us != 0).then(|| Duration::from_micros(at.srtt_us.into()));
+    offsets.apply(&mut new);
     Ok(new)
 }

@@ -27,7 +27,8 @@
 //! If a check fails, all sockets are read again, up to [`ATTEMPTS`] times.
 //!
 //! Idle connections are sent during pre-copy. The pause compares the whole [`Record`] of each with the one that was
-//! sent, so it needn't know what could have changed one.
+//! sent, so it needn't know what could have changed one. A target with this engine gets the active connections too, without
+//! their data, and then only their [`Progress`].
 
 use std::io;
 use std::os::fd::AsFd;
@@ -40,11 +41,12 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use sys::net::kernel_tcp::{Record, Role};
 
 use super::descriptors::Descriptors;
+use super::progress::{self, Progress};
 use super::{KernelTcp, decode, obstacles, queues};
 use crate::bridge::options::kernel_options::SocketOptions;
 use crate::bridge::{BridgeImage, Connect, Family, ProgramSocket, SocketImage};
 use crate::freeze::Freeze;
-use crate::image::preview::NetPreview;
+use crate::image::preview::{NetPreview, Recipient};
 use crate::queues::Ledger;
 
 const ATTEMPTS: usize = 8;
@@ -52,15 +54,26 @@ const ATTEMPTS: usize = 8;
 /// The source's state during a migration.
 pub(super) struct Precopy {
     mirror: Stack,
-    /// The connections that were idle at the start, by inode, and their ID in the mirror once they are sent.
-    idle: FxHashMap<u64, (Record, Option<SocketId>)>,
+    /// The connections that the target may get early, by inode.
+    early: FxHashMap<u64, Candidate>,
     /// By [`Record::options`].
     options: FxHashMap<u128, Arc<SocketOptions>>,
 }
 
+struct Candidate {
+    /// Its state at the start.
+    record: Record,
+    is_idle: bool,
+    may_progress: bool,
+    /// Its ID in the mirror, once it is sent.
+    sent: Option<SocketId>,
+}
+
 #[derive(Default)]
 struct Sockets {
+    /// The sockets that the image omits, of which some have made progress.
     unchanged: Vec<SocketKey>,
+    progress: Vec<Progress>,
     held: Vec<ProgramSocket>,
     unowned: Vec<Connection>,
     in_flight: FxHashSet<u64>,
@@ -72,28 +85,48 @@ fn inconsistent() -> io::Error {
 
 impl Precopy {
     fn new(stack: &Stack) -> Precopy {
-        Precopy { mirror: stack.sibling(), idle: FxHashMap::default(), options: FxHashMap::default() }
+        Precopy { mirror: stack.sibling(), early: FxHashMap::default(), options: FxHashMap::default() }
+    }
+}
+
+impl Candidate {
+    fn is_current(&self, record: &Record) -> bool {
+        self.is_idle && self.sent.is_some() && self.record == *record
+    }
+
+    fn progresses_to(&self, record: &Record) -> bool {
+        self.may_progress && self.sent.is_some() && progress::follows(&self.record, record)
     }
 }
 
 impl KernelTcp {
-    /// The images of the idle connections among `keys`.
-    pub(crate) fn precopy(&mut self, keys: &[SocketKey], reset: bool, stack: &Stack, now: Instant) -> NetPreview {
-        let now_ms = decode::clock_ms();
-        let mut precopy = self.precopy.take().filter(|_| !reset).unwrap_or_else(|| {
-            // The pause dumps every socket that isn't sent now, and reports errors.
-            let idle = self.inspector.sockets().into_iter().flatten().filter_map(|record| {
-                let (Role::Open(inode), at) = (record.role, &record.variables) else { return None };
-                let is_idle = decode::state(&record) == State::Established && decode::queued(&record) == (0, 0);
-                (is_idle && at.rcv_wup == at.rcv_nxt && !at.is_read_shut).then_some((inode, (record, None)))
-            });
-            Precopy { idle: idle.collect(), ..Precopy::new(stack) }
-        });
+    /// Begins a pre-copy. The pause dumps every socket that isn't listed now, and reports errors.
+    pub(crate) fn begin_precopy(&mut self, recipient: Recipient, stack: &Stack) {
+        let records = self.inspector.sockets().unwrap_or_default();
+        self.offsets.refresh();
+        let own = FxHashSet::from_iter(records.iter().map(|record| record.local.ip()));
+        let candidate = |record: Record| {
+            let (Role::Open(inode), at) = (record.role, &record.variables) else { return None };
+            let is_empty = decode::queued(&record) == (0, 0) && at.rcv_wup == at.rcv_nxt;
+            let is_idle = decode::state(&record) == State::Established && is_empty && !at.is_read_shut;
+            // Offsets apply only on `eth0`, and to one local address of each family.
+            let is_remote = stack.config().addresses.contains(&record.local.ip()) && !own.contains(&record.remote.ip());
+            let may_progress = recipient == Recipient::KernelEngine && is_remote && progress::is_ordinary(&record);
+            (is_idle || may_progress).then_some((inode, Candidate { record, is_idle, may_progress, sent: None }))
+        };
+        self.precopy =
+            Some(Precopy { early: records.into_iter().filter_map(candidate).collect(), ..Precopy::new(stack) });
+    }
+
+    /// The images of the connections among `keys` that the target gets early.
+    pub(crate) fn precopy(&mut self, keys: &[SocketKey], stack: &Stack, now: Instant) -> NetPreview {
+        let (now_ms, mut precopy) = (decode::clock_ms(), self.precopy.take().unwrap_or_else(|| Precopy::new(stack)));
         let mut preview = NetPreview { clock: Some(stack.own_time(now)), ..NetPreview::default() };
         for key in keys {
-            let Some((record, sent @ None)) = precopy.idle.get_mut(&key.0) else { continue };
+            let Some(Candidate { record, sent: sent @ None, .. }) = precopy.early.get_mut(&key.0) else { continue };
             let Ok(options) = self.options(record, &self.descriptors, &mut precopy.options) else { continue };
-            let Ok(connection) = decode::connection(&self.inspector, record, now_ms, None) else { continue };
+            let (reader, empty) = ((&self.inspector, &self.offsets), progress::without_queues(record));
+            let Ok(connection) = decode::connection(reader, &empty, now_ms, None) else { continue };
             let image = SocketImage::import(
                 held(*key, record, options, Endpoint::Connection(connection)),
                 &mut precopy.mirror,
@@ -110,9 +143,7 @@ impl KernelTcp {
     /// The connections that the target doesn't have as they are.
     pub(crate) fn changed_connections(&self) -> Vec<Record> {
         let is_sent = |record: &Record| match (record.role, &self.precopy) {
-            (Role::Open(inode), Some(precopy)) => {
-                matches!(precopy.idle.get(&inode), Some((sent, Some(_))) if sent == record)
-            }
+            (Role::Open(inode), Some(precopy)) => precopy.early.get(&inode).is_some_and(|it| it.is_current(record)),
             _ => false,
         };
         self.records().filter(|record| record.remote.port() != 0 && !is_sent(record)).collect()
@@ -141,19 +172,21 @@ impl KernelTcp {
         if let Some(obstacle) = obstacles::of_sysctls()? {
             return Err(io::Error::other(obstacle.to_string()));
         }
+        self.offsets.refresh();
         let (now_ms, changed_only) = (decode::clock_ms(), freeze.changed_only);
         let mut precopy = self.precopy.take().filter(|_| changed_only).unwrap_or_else(|| Precopy::new(stack));
         let mut attempts = (0..ATTEMPTS).map(|_| self.read(&self.descriptors, &mut precopy, now_ms, freeze));
         let read = attempts.find(|read| !matches!(read, Err(error) if error.kind() == io::ErrorKind::Interrupted));
-        let Sockets { mut unchanged, held, unowned, in_flight } = read.ok_or_else(inconsistent)??;
+        let Sockets { mut unchanged, progress, held, unowned, in_flight } = read.ok_or_else(inconsistent)??;
         self.descriptors.in_flight.get_or_init(|| in_flight);
 
-        let Precopy { mirror, idle, .. } = &mut precopy;
+        let Precopy { mirror, early, .. } = &mut precopy;
         unchanged.sort_unstable();
-        let outdated = idle.iter().filter(|(inode, _)| unchanged.binary_search(&SocketKey(**inode)).is_err());
-        outdated.filter_map(|(_, (_, sent))| *sent).for_each(|id| mirror.discard(id));
+        let outdated = early.iter().filter(|(inode, _)| unchanged.binary_search(&SocketKey(**inode)).is_err());
+        outdated.filter_map(|(_, it)| it.sent).for_each(|id| mirror.discard(id));
         let import = |socket| freeze.check_time().map(|()| SocketImage::import(socket, mirror, now));
         bridge.set_sockets(held.into_iter().map(import).collect::<io::Result<_>>()?, unchanged);
+        bridge.progress = progress;
         unowned.iter().for_each(|connection| mirror.import_unowned(now, connection));
         self.cookies.last_sent().into_iter().for_each(|sent_at| mirror.expect_cookies(sent_at));
         mirror.copy_unowned(stack);
@@ -185,7 +218,7 @@ impl KernelTcp {
         let mut queued: FxHashMap<_, _> = queued.map(|record| (record.address, record.clone())).collect();
         let mut connection = |record: &Record| {
             freeze.check_time()?;
-            decode::connection(&self.inspector, record, now_ms, freeze.ledger.as_mut())
+            decode::connection((&self.inspector, &self.offsets), record, now_ms, freeze.ledger.as_mut())
         };
         let (mut sockets, mut changed) = (Sockets::default(), Vec::new());
         for record in &records {
@@ -202,9 +235,16 @@ impl KernelTcp {
                     if !is_unique {
                         return Err(io::Error::other(format!("two sockets have the inode {inode}; try again later")));
                     }
-                    match precopy.idle.get(&inode) {
-                        Some((earlier, Some(_))) if earlier == record => sockets.unchanged.push(SocketKey(inode)),
-                        _ => changed.push((inode, record)),
+                    let (key, early) = (SocketKey(inode), precopy.early.get(&inode));
+                    if early.is_some_and(|it| it.is_current(record)) {
+                        sockets.unchanged.push(key);
+                    } else if early.is_some_and(|it| it.progresses_to(record))
+                        && let Some(progress) = Progress::take_from(key, &mut connection(record)?)
+                    {
+                        sockets.unchanged.push(key);
+                        sockets.progress.push(progress);
+                    } else {
+                        changed.push((inode, record));
                     }
                 }
                 Role::Queued => {}

@@ -6,6 +6,7 @@
 //! | `cookies` | makes SYN cookies independent of the node |
 //! | `descriptors`, `decode`, `describe` | find and read the sockets |
 //! | `dump`, `restore` | the two conversions |
+//! | `progress`, `offsets` | update a socket that was restored early, in place of those |
 //! | `obstacles` | finds the state that they can't convert |
 //! | `queues` | copies queued data before the pause |
 //! | `unsent` | keeps the send queues of slow clients short |
@@ -21,7 +22,9 @@ mod describe;
 mod descriptors;
 mod dump;
 mod obstacles;
+mod offsets;
 pub(crate) mod path;
+pub(crate) mod progress;
 mod queues;
 mod restore;
 pub(crate) mod takeover;
@@ -36,13 +39,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use api::sockets::SocketKey;
-use netstack::{Instant, Stack};
-use rustc_hash::FxHashSet;
+use netstack::portable::Connection;
+use netstack::{Instant, QueueId, Stack};
+use rustc_hash::{FxHashMap, FxHashSet};
 use sys::namespaces::netns::NetNamespace;
 use sys::net::kernel_tcp::{Inspector, Loopback};
 
 use self::cookies::Cookies;
 use self::descriptors::Descriptors;
+use self::offsets::Offsets;
 use self::path::{Mode, Path, Selector};
 use self::trapped::NamespaceCookie;
 use crate::bridge::Scan;
@@ -53,6 +58,7 @@ use crate::eth0::namespace;
 pub(crate) struct KernelTcp {
     pub(crate) path: Path,
     pub(crate) cookies: Cookies,
+    offsets: Offsets,
     inspector: Inspector,
     loopback: Loopback,
     namespace: NamespaceCookie,
@@ -67,6 +73,13 @@ pub(crate) struct KernelTcp {
     /// See [`crate::NetPlane::verify_idle_state`].
     pub(crate) verifies: bool,
     early: restore::early::EarlySockets,
+    /// The receive queues of those that can catch up.
+    early_queues: FxHashMap<QueueId, SocketKey>,
+    /// The connections that were sent during pre-copy.
+    previewed: FxHashMap<SocketKey, Connection>,
+    /// Their states in the arriving image, if their early sockets catch up, and if they are rebuilt.
+    caught_up: FxHashMap<SocketKey, Connection>,
+    overtaken: FxHashMap<SocketKey, Connection>,
     /// The sockets that the arriving image omits.
     pub(crate) unchanged: Vec<SocketKey>,
     /// The number of half-open connections whose packets go to the pump.
@@ -113,6 +126,7 @@ impl KernelTcp {
         let engine = KernelTcp {
             path,
             cookies,
+            offsets: Offsets::default(),
             inspector,
             loopback,
             namespace,
@@ -123,6 +137,10 @@ impl KernelTcp {
             spent: None,
             verifies: false,
             early: Default::default(),
+            early_queues: FxHashMap::default(),
+            previewed: FxHashMap::default(),
+            caught_up: FxHashMap::default(),
+            overtaken: FxHashMap::default(),
             unchanged: Vec::new(),
             handshakes: 0,
             orphan_retries,

@@ -25,7 +25,7 @@ use crate::resolver::RESOLVER;
 
 /// The TAP device holds the first packets of all connections until the commit.
 const QUEUE_PACKETS: u32 = 16_384;
-const KEY_LEN: usize = size_of::<Key>();
+pub(super) const KEY_LEN: usize = size_of::<Key>();
 
 /// The types of bpf/kernel_path.bpf.c.
 #[derive(IntoBytes)]
@@ -86,13 +86,15 @@ impl Selector {
             Selector::Handshake(port, remote) => (3, port, remote),
             Selector::Rewritten(port, remote) => (4, port, remote),
         };
-        let key = Key {
-            remote: remote.ip().to_canonical().into(),
-            remote_port: remote.port().to_be(),
-            local_port: port.to_be(),
-        };
-        (kind, zerocopy::transmute!(key))
+        (kind, flow_key(port, remote))
     }
+}
+
+/// The key of a connection with this local port in the programs' tables.
+pub(super) fn flow_key(port: u16, remote: SocketAddr) -> [u8; KEY_LEN] {
+    let key =
+        Key { remote: remote.ip().to_canonical().into(), remote_port: remote.port().to_be(), local_port: port.to_be() };
+    zerocopy::transmute!(key)
 }
 
 /// The devices and programs.

@@ -25,7 +25,7 @@ pub(crate) enum Command {
     /// Copy the idle sockets among `keys` before the freeze. `reset` first discards earlier pre-copy state.
     Precopy {
         keys: Vec<SocketKey>,
-        reset: bool,
+        first_for: Option<crate::Recipient>,
         reply: Sender<NetPreview>,
     },
     CopyQueues(Sender<crate::QueueBatch>),

@@ -32,7 +32,7 @@ impl Pump {
         self.mailbox.wake.clear();
         while let Ok(command) = self.mailbox.commands.try_recv() {
             match command {
-                Command::Precopy { keys, reset, reply } => _ = reply.send(self.precopy(&keys, reset)),
+                Command::Precopy { keys, first_for, reply } => _ = reply.send(self.precopy(&keys, first_for)),
                 Command::CopyQueues(reply) => _ = reply.send(self.copy_queues()),
                 Command::SetDeadline(deadline) => self.departure.freeze.deadline = Some(deadline),
                 Command::Load(reply) => _ = reply.send(self.load()),

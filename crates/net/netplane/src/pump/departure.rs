@@ -9,7 +9,7 @@ use crate::bridge::Copied;
 use crate::error::NetError;
 use crate::freeze::Freeze;
 use crate::image::NetImage;
-use crate::image::preview::NetPreview;
+use crate::image::preview::{NetPreview, Recipient};
 use crate::queues::QueueBatch;
 
 /// The state of an outgoing migration. A freeze consumes it, and resuming discards it.
@@ -22,15 +22,16 @@ pub(super) struct Departure {
 }
 
 impl Pump {
-    pub(super) fn precopy(&mut self, keys: &[SocketKey], reset: bool) -> NetPreview {
-        if reset {
+    pub(super) fn precopy(&mut self, keys: &[SocketKey], first_for: Option<Recipient>) -> NetPreview {
+        if first_for.is_some() {
             self.departure = Departure::default();
         }
         let now = self.clock.now();
         if let (Some(kernel), Some(stack)) = (&mut self.kernel, self.bridge.stack.as_here()) {
-            return kernel.precopy(keys, reset, stack, now);
+            first_for.into_iter().for_each(|recipient| kernel.begin_precopy(recipient, stack));
+            return kernel.precopy(keys, stack, now);
         }
-        if reset {
+        if first_for.is_some() {
             self.bridge.reset_precopied();
         }
         let (stack, sockets) = self.bridge.precopy(keys);

@@ -144,6 +144,8 @@ pub struct Peer {
     ended: bool,
     /// Whether this side's hello is that of a shim.
     is_shim: bool,
+    /// What this shim tells a source that it is.
+    pub sockets: netplane::Recipient,
     counterpart: Counterpart,
     /// The socket's read timeout.
     read_timeout: Duration,
@@ -184,6 +186,7 @@ impl Peer {
             lane_bytes: Arc::default(),
             ended: false,
             is_shim: false,
+            sockets: netplane::Recipient::Any,
             counterpart: Counterpart::File,
             read_timeout: PROGRESS_INTERVAL,
             queue,
@@ -255,7 +258,7 @@ impl Peer {
         }
         match message {
             Message::Hello(hello) if self.is_shim => {
-                let payload = counterpart::shim_hello(hello).map_err(io::Error::other)?;
+                let payload = counterpart::shim_hello(hello, self.sockets).map_err(io::Error::other)?;
                 handoff::encode_payload(message.kind(), &payload, &mut self.outgoing);
             }
             _ => encode(message, &mut self.outgoing),

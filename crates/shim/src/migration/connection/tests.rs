@@ -20,7 +20,9 @@ fn memory_is_compressed_while_the_link_is_the_limit() {
     let data: Vec<u8> = (0..MAX_CHUNK).map(|index| (index % 251) as u8).collect();
     let chunks = [0, 1 << 30].map(|address| MemoryChunk { process: 2, address, data: &data[..MAX_CHUNK / 2] });
     let (mut source, mut target) = connect(None);
-    source.counterpart = Counterpart::from_hello(&counterpart::shim_hello(&handoff::message::Hello::new("B")).unwrap());
+    source.counterpart = Counterpart::from_hello(
+        &counterpart::shim_hello(&handoff::message::Hello::new("B"), netplane::Recipient::Any).unwrap(),
+    );
     source.limit_rate(Some(2 << 20)).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| {

@@ -319,7 +319,8 @@ impl Driver {
             ExternalKey::Stdio(_) => None,
         };
         let keys = part.slots.iter().filter_map(key).collect();
-        let precopied = self.job.plane.preview(keys, !self.precopied).map_err(|error| failed(error_chain(&error)))?;
+        let first_for = (!self.precopied).then(|| self.peer.counterpart().features().sockets);
+        let precopied = self.job.plane.preview(keys, first_for).map_err(|error| failed(error_chain(&error)))?;
         self.precopied = true;
         if precopied.is_empty() {
             return Ok(());

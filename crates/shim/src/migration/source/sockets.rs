@@ -40,7 +40,9 @@ impl Driver {
             return Ok(SocketRound { queued_bytes, active_connections, ..SocketRound::default() });
         }
         if !std::mem::replace(&mut self.precopied, true) {
-            plane.preview(Vec::new(), true).map_err(|error| failed(error_chain(&error)))?;
+            plane
+                .preview(Vec::new(), Some(self.peer.counterpart().features().sockets))
+                .map_err(|error| failed(error_chain(&error)))?;
         }
         let mut round = SocketRound { is_precopied: true, ..SocketRound::default() };
         loop {

@@ -39,6 +39,13 @@ pub fn socket_pair(kind: i32) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((owned(ends[0])?, owned(ends[1])?))
 }
 
+/// Drops up to `bytes` from a TCP socket's receive queue, without copying them or waiting. Returns their number.
+pub fn discard(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<usize> {
+    let flags = libc::MSG_TRUNC | libc::MSG_DONTWAIT;
+    // SAFETY: the buffer is null, so a protocol that writes to it fails with EFAULT.
+    counted(unsafe { libc::recv(socket.as_raw_fd(), std::ptr::null_mut(), bytes, flags) })
+}
+
 fn address_length(address: &[u8]) -> io::Result<u32> {
     u32::try_from(address.len()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))
 }

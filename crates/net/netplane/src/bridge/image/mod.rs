@@ -59,6 +59,8 @@ pub struct BridgeImage {
     pub(crate) precopied: Vec<SocketKey>,
     /// The data that was queued after the last round of pre-copy.
     pub(crate) queue_updates: Vec<Update>,
+    /// The changes of those omitted sockets that have only carried data. Only the kernel engine makes and takes them.
+    pub(crate) progress: Vec<crate::kernel::progress::Progress>,
 }
 
 /// The bridge's state of one socket.
@@ -158,6 +160,7 @@ impl Bridge {
         };
         let sockets = keys.into_iter().map(image).collect::<Result<Vec<_>, _>>()?;
         let image = BridgeImage {
+            progress: Vec::new(),
             next_key: self.next_key,
             sockets: sockets.into_iter().flatten().collect(),
             precopied,

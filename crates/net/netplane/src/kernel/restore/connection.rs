@@ -39,6 +39,8 @@ pub(super) struct Repair<'a> {
     pub ports: EphemeralPorts,
     pub connection: &'a Connection,
     pub injector: &'a Injector<'a>,
+    /// Whether the socket may get data to send later.
+    pub is_early: bool,
 }
 
 /// Silently drops a socket's connection, and leaves it bound and in repair mode. This makes epoll poll it again.
@@ -51,6 +53,27 @@ pub(super) fn disconnect(fd: BorrowedFd<'_>) -> io::Result<()> {
 pub(super) fn resize(fd: BorrowedFd<'_>, option: i32, bytes: usize) -> io::Result<()> {
     set_int_option(fd, SOL_SOCKET, option, i32::try_from(bytes).unwrap_or(i32::MAX))?;
     set_int_option(fd, SOL_SOCKET, abi::SO_BUF_LOCK, 0)
+}
+
+/// Adds data to the receive queue of an early socket, which then has `total` bytes.
+pub(super) fn append_unread(fd: BorrowedFd<'_>, bytes: &[u8], total: usize) -> io::Result<()> {
+    if 2 * total > RECEIVE_BUFFER {
+        resize(fd, libc::SO_RCVBUFFORCE, 2 * total)?;
+    }
+    set_int_option(fd, IPPROTO_TCP, libc::TCP_REPAIR, REPAIR_ON)?;
+    set_int_option(fd, IPPROTO_TCP, libc::TCP_REPAIR_QUEUE, RECV_QUEUE)?;
+    send(fd, bytes, MsgFlags::empty())?;
+    leave_repair(fd)?;
+    // Its listener comes later.
+    super::set_reuse(fd, true)
+}
+
+fn send(fd: BorrowedFd<'_>, mut bytes: &[u8], flags: MsgFlags) -> io::Result<()> {
+    while !bytes.is_empty() {
+        bytes = &bytes
+            [nix::sys::socket::send(fd.as_raw_fd(), bytes, flags | MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL)?..];
+    }
+    Ok(())
 }
 
 /// Adds a connection to the accept queue of its listener.
@@ -135,6 +158,24 @@ impl Repair<'_> {
         self.set_windows(it.rcv_nxt, (it.snd_wnd, it.snd_wnd.max(WINDOW)), it.rcv_wnd)
     }
 
+    /// In place of [`Repair::rebuild`], for an established socket that has the sequence numbers and the unread data. It leaves repair mode.
+    pub fn catch_up(&self) -> io::Result<()> {
+        let it = self.connection;
+        if !it.written.bytes.is_empty() {
+            // This also makes epoll poll it again.
+            self.set(libc::TCP_NOTSENT_LOWAT, i32::MAX)?;
+        }
+        self.size_buffers(0, it.written.bytes.len() + RECEIVE_BUFFER)?;
+        self.set(libc::TCP_REPAIR, REPAIR_ON)?;
+        self.set_clock()?;
+        if it.outstanding > 0 {
+            self.set(libc::TCP_REPAIR_QUEUE, SEND_QUEUE)?;
+            self.write(0..self.sent())?;
+        }
+        self.set_windows(it.rcv_nxt, (it.snd_wnd, it.snd_wnd.max(WINDOW)), it.rcv_wnd)?;
+        leave_repair(self.fd)
+    }
+
     /// Queues the segments that the source has never sent. The socket must have left repair mode, and needs its options afterwards.
     pub fn resume(&self) -> io::Result<()> {
         let it = self.connection;
@@ -152,10 +193,15 @@ impl Repair<'_> {
             draw_ack(self.injector, it, WINDOW)?;
         }
         // Buffers that kept their spare room would grow with every migration.
-        if it.unread.bytes.len() + it.written.bytes.len() > RECEIVE_BUFFER / 2 {
+        if self.unread() + it.written.bytes.len() > RECEIVE_BUFFER / 2 {
             self.size_buffers(0, (it.written.bytes.len() / 2).clamp(RECEIVE_BUFFER, SEND_BUFFER_MAX))?;
         }
         Ok(())
+    }
+
+    /// The socket has the bytes that the connection omits.
+    fn unread(&self) -> usize {
+        self.connection.unread.bytes.len() + self.connection.unread.omitted
     }
 
     fn sent(&self) -> usize {
@@ -165,8 +211,8 @@ impl Repair<'_> {
     /// The receive buffer must also hold the advertised window.
     fn size_buffers(&self, receive_min: usize, send: usize) -> io::Result<()> {
         let it = self.connection;
-        let promised = (it.unread.bytes.len() + it.rcv_wnd as usize) / 8 * 5;
-        if promised.max(2 * it.unread.bytes.len()) > RECEIVE_BUFFER {
+        let promised = (self.unread() + it.rcv_wnd as usize) / 8 * 5;
+        if promised.max(2 * self.unread()) > RECEIVE_BUFFER {
             resize(self.fd, libc::SO_RCVBUFFORCE, promised.clamp(RECEIVE_BUFFER, RECEIVE_BUFFER_MAX).max(receive_min))?;
         }
         if !it.written.bytes.is_empty() {
@@ -179,7 +225,8 @@ impl Repair<'_> {
     fn establish(&self, first: u32, connect: Connect) -> io::Result<()> {
         let (it, first_unread) = (self.connection, self.connection.first_unread());
         // Without a round-trip time, lost data waits for a second. The ACK of one more byte, with its timestamp echo, supplies it.
-        let samples_rtt = it.timestamps.is_some() && it.rtt.is_some() && !it.written.bytes.is_empty();
+        let samples_rtt =
+            it.timestamps.is_some() && it.rtt.is_some() && (self.is_early || !it.written.bytes.is_empty());
         let start = first.wrapping_sub(samples_rtt.into());
         if connect == Connect::Pending {
             // After connect(2) in repair mode, the program's restarted call would fail with EISCONN.
@@ -196,16 +243,19 @@ impl Repair<'_> {
         options.extend(it.sack.then_some([TCPOPT_SACK_PERM, 0]).into_iter().flatten());
         options.extend(it.timestamps.map(|_| [TCPOPT_TIMESTAMP, 0]).into_iter().flatten());
         self.set_words(libc::TCP_REPAIR_OPTIONS, &options)?;
-        if let Some((_, clock)) = it.timestamps {
-            // The lowest bit would select microseconds.
-            self.set_words(libc::TCP_TIMESTAMP, &[clock.wrapping_add(2) & !1])?;
-        }
+        self.set_clock()?;
         self.set_windows(first_unread, (0, 0), WINDOW)?;
         if samples_rtt {
-            self.send(&[0], MsgFlags::empty())?;
+            send(self.fd, &[0], MsgFlags::empty())?;
         }
         // This sets TS.Recent, and its new largest window makes the kernel derive the segment size from the MSS.
         self.inject(Content::Ack, first_unread, first)
+    }
+
+    fn set_clock(&self) -> io::Result<()> {
+        // The lowest bit would select microseconds.
+        let set = |(_, clock): (u32, u32)| self.set(libc::TCP_TIMESTAMP, (clock.wrapping_add(2) & !1).cast_signed());
+        self.connection.timestamps.map_or(Ok(()), set)
     }
 
     fn start_handshake(&self, iss: u32) -> io::Result<()> {
@@ -223,7 +273,7 @@ impl Repair<'_> {
         }
         self.set(libc::TCP_REPAIR_QUEUE, RECV_QUEUE)?;
         let fill = |start: usize, end: usize| {
-            self.send(&unread.bytes[start..end], MsgFlags::empty())?;
+            send(self.fd, &unread.bytes[start..end], MsgFlags::empty())?;
             self.set_windows(first.wrapping_add(end as u32), (WINDOW, WINDOW), WINDOW)
         };
         if let Some(at) = unread.urgent {
@@ -251,16 +301,8 @@ impl Repair<'_> {
     fn write(&self, range: std::ops::Range<usize>) -> io::Result<()> {
         let written = &self.connection.written;
         let mark = written.urgent.filter(|at| range.contains(at)).map_or(range.start, |at| at + 1);
-        self.send(&written.bytes[range.start..mark], MsgFlags::MSG_OOB)?;
-        self.send(&written.bytes[mark..range.end], MsgFlags::empty())
-    }
-
-    fn send(&self, mut bytes: &[u8], flags: MsgFlags) -> io::Result<()> {
-        while !bytes.is_empty() {
-            let flags = flags | MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
-            bytes = &bytes[nix::sys::socket::send(self.fd.as_raw_fd(), bytes, flags)?..];
-        }
-        Ok(())
+        send(self.fd, &written.bytes[range.start..mark], MsgFlags::MSG_OOB)?;
+        send(self.fd, &written.bytes[mark..range.end], MsgFlags::empty())
     }
 
     fn inject(&self, content: Content<'_>, seq: u32, ack: u32) -> io::Result<()> {

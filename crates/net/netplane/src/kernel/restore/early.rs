@@ -1,15 +1,17 @@
-//! The sockets that a target creates during pre-copy. Idle connections are restored completely then.
+//! The sockets that a target creates during pre-copy. Established connections are restored then, without their data.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
 use api::sockets::SocketKey;
 use netstack::portable::Endpoint;
+use netstack::{Direction, QueueId};
 use rustc_hash::FxHashMap;
 
+use super::catch_up::Unread;
 use super::connection::Repair;
 use super::ports::{EphemeralPorts, leave_repair};
-use super::set_reuse;
+use super::{set_keepalive, set_reuse};
 use crate::bridge::options::kernel_options::SocketOptions;
 use crate::bridge::{Connect, Family, ProgramSocket};
 use crate::image::preview::NetPreview;
@@ -21,14 +23,19 @@ pub(in crate::kernel) type EarlySockets = FxHashMap<SocketKey, Early>;
 #[derive(Debug)]
 pub(in crate::kernel) struct Early {
     pub(super) fd: OwnedFd,
-    family: Family,
+    pub(super) family: Family,
     /// The connection that it has.
     pub(super) socket: Option<Box<ProgramSocket>>,
     /// Whether a process has it.
     pub is_placed: bool,
+    pub(super) unread: Unread,
 }
 
 impl Early {
+    fn new(fd: OwnedFd, family: Family, socket: Option<ProgramSocket>) -> Early {
+        Early { fd, family, socket: socket.map(Box::new), is_placed: false, unread: Unread::default() }
+    }
+
     /// Whether `socket` can be rebuilt in this one, which keeps its descriptor and epoll registrations.
     pub(super) fn can_become(&self, socket: &ProgramSocket) -> bool {
         let Endpoint::Connection(connection) = &socket.endpoint else { return false };
@@ -52,6 +59,7 @@ impl KernelTcp {
     pub(crate) fn restore_early(&mut self, preview: &NetPreview) -> io::Result<()> {
         let (Some(clock), injector) = (preview.clock, self.loopback.injector()) else { return Ok(()) };
         let ports = EphemeralPorts::read()?;
+        self.offsets.prepare()?;
         for (image, copy) in preview.sockets.iter().zip(&preview.stack) {
             let socket = image.clone().export(|id| copy.export(clock).filter(|_| id == copy.id()));
             let is_usual = |socket: &ProgramSocket| socket.alias.is_none() && !socket.is_read_shut;
@@ -59,23 +67,29 @@ impl KernelTcp {
             let (Endpoint::Connection(connection), family) = (&socket.endpoint, socket.options.family) else {
                 continue;
             };
+            self.previewed.insert(socket.key, connection.clone());
+            let queue = QueueId::new(connection.local, connection.remote, Direction::Receive);
             let restore = || {
                 let fd = socket.options.open()?;
                 socket.options.apply_to_unbound(fd.as_fd(), self.user)?;
                 ports.bind(fd.as_fd(), family, connection.local)?;
-                let repair = Repair { fd: fd.as_fd(), family, ports, connection, injector: &injector };
+                let repair = Repair { fd: fd.as_fd(), family, ports, connection, injector: &injector, is_early: true };
                 repair.rebuild(socket.connect)?;
                 leave_repair(fd.as_fd())?;
                 socket.options.apply(fd.as_fd())?;
                 socket.options.bind_to_device(fd.as_fd())?;
+                if socket.options.tcp.keepalive {
+                    // No probe would be answered before the commit.
+                    set_keepalive(fd.as_fd(), false)?;
+                }
                 // Its listener comes later.
                 set_reuse(fd.as_fd(), true).map(|()| fd)
             };
             match restore() {
                 Ok(fd) => {
-                    _ = self
-                        .early
-                        .insert(socket.key, Early { fd, family, socket: Some(Box::new(socket)), is_placed: false })
+                    let (key, early) = (socket.key, Early::new(fd, family, Some(socket)));
+                    self.early_queues.extend(early.can_catch_up().then_some((queue, key)));
+                    self.early.insert(key, early);
                 }
                 // An earlier connection with the same addresses has closed since it was sent.
                 Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
@@ -91,7 +105,7 @@ impl KernelTcp {
         let end = |key: &SocketKey| {
             let early = match self.early.remove(key) {
                 Some(early) => early,
-                None => Early { fd: SocketOptions::of_orphan(family).open()?, family, socket: None, is_placed: false },
+                None => Early::new(SocketOptions::of_orphan(family).open()?, family, None),
             };
             self.early.entry(*key).or_insert(Early { is_placed: true, ..early }).fd.try_clone()
         };

@@ -2,6 +2,7 @@
 //!
 //! No segment leaves the node before the plane is resumed, so a target that fails or is aborted has affected no peer.
 
+mod catch_up;
 pub(super) mod connection;
 pub(super) mod early;
 mod ports;
@@ -50,7 +51,7 @@ impl KernelTcp {
         thaw: impl FnOnce(StackImage) -> io::Result<Stack>,
     ) -> io::Result<(Stack, BTreeMap<SocketKey, OwnedFd>)> {
         let mut ends = BTreeMap::new();
-        let (sockets, unchanged) = self.export(&mut image, bridge)?;
+        let (sockets, mut unchanged) = self.export(&mut image, bridge)?;
         self.cookies.set_last_sent(image.last_cookie());
         image.remove_sockets();
         let mut stack = thaw(image)?;
@@ -70,6 +71,19 @@ impl KernelTcp {
         let rebuilt = sockets.into_iter().map(rebuild).collect::<io::Result<Vec<_>>>()?;
         rebuilt.iter().try_for_each(|it| it.rebuild(&injector).map_err(|error| it.explain(error)))?;
         self.verify(&rebuilt)?;
+        for early in &mut unchanged {
+            if let Some(connection) = early.socket.as_ref().and_then(|socket| self.caught_up.get_mut(&socket.key)) {
+                let offset = early.catch_up(connection, (ports, &injector))?;
+                self.offsets.insert(connection.local, connection.remote, offset)?;
+            }
+        }
+        self.offsets.detach_if_unused();
+        tracing::info!(
+            early = unchanged.len(),
+            caught_up = self.caught_up.len(),
+            rebuilt = rebuilt.len(),
+            "restored the sockets"
+        );
         let connected =
             rebuilt.iter().map(|it| &it.socket).chain(unchanged.iter().filter_map(|early| early.socket.as_deref()));
         complete_local_handshakes(&mut stack, now, connected, &injector)?;
@@ -85,26 +99,40 @@ impl KernelTcp {
             }
             ends.extend((!it.is_placed && it.socket.key != ORPHAN).then_some((it.socket.key, it.fd)));
         }
-        for early::Early { fd, socket, is_placed, .. } in unchanged {
+        for early::Early { fd, socket, is_placed, family, .. } in unchanged {
             let Some(socket) = socket else { continue };
-            if !socket.options.tcp.reuse_address {
-                set_reuse(fd.as_fd(), false)?;
+            let (options, connection) = (&socket.options, self.caught_up.get(&socket.key));
+            if let Some(connection) = connection {
+                Repair { fd: fd.as_fd(), family, ports, connection, injector: &injector, is_early: false }.resume()?;
+            }
+            if connection.is_some_and(|it| !it.written.bytes.is_empty()) {
+                options.apply(fd.as_fd())?;
+            } else {
+                // An early socket has this option, and repair mode has cleared it.
+                if options.tcp.reuse_address == connection.is_some() {
+                    set_reuse(fd.as_fd(), options.tcp.reuse_address)?;
+                }
+                if options.tcp.keepalive {
+                    set_keepalive(fd.as_fd(), true)?;
+                }
             }
             ends.extend((!is_placed).then_some((socket.key, fd)));
         }
-        self.early = FxHashMap::default();
+        (self.early, self.early_queues, self.previewed, self.caught_up) = Default::default();
         stack.handshakes(now).for_each(|it| self.path.add(Selector::Handshake(it.local.port(), it.remote), None));
         self.handshakes = stack.connections_without_socket().0;
         Ok((stack, ends))
     }
 
-    /// Returns the sockets to rebuild in the order of doing so, and takes the early ones that are current.
+    /// Returns the sockets to rebuild in the order of doing so, and takes the early ones that are current or catch up.
     fn export(
         &mut self,
         image: &mut StackImage,
         bridge: &mut BridgeImage,
     ) -> io::Result<(Vec<ProgramSocket>, Vec<early::Early>)> {
-        let is_restored = |key: &&SocketKey| self.early.get(key).is_some_and(|early| early.socket.is_some());
+        let is_restored = |key: &&SocketKey| {
+            self.early.get(key).is_some_and(|early| early.socket.is_some()) && !self.overtaken.contains_key(key)
+        };
         let current: FxHashSet<SocketKey> = self.unchanged.iter().filter(is_restored).copied().collect();
         // In the order of their creation, the descriptors close faster.
         let unchanged = self
@@ -116,6 +144,11 @@ impl KernelTcp {
         let held = bridge.take_sockets().into_iter().filter(|socket| !current.contains(&socket.key()));
         let held = held.map(|socket| socket.export(|id| image.take(id))).collect::<Option<Vec<_>>>();
         let mut sockets = held.ok_or_else(|| io::Error::other("a socket's image is corrupt"))?;
+        for socket in &mut sockets {
+            if let Some(connection) = self.overtaken.remove(&socket.key) {
+                socket.endpoint = Endpoint::Connection(connection);
+            }
+        }
         sockets.extend(image.export_orphans().map(|connection| ProgramSocket {
             key: ORPHAN,
             alias: None,
@@ -185,6 +218,7 @@ impl Rebuilt {
             ports: self.ports,
             connection,
             injector,
+            is_early: false,
         })
     }
 
@@ -298,4 +332,8 @@ fn complete_local_handshakes<'a>(
 
 fn set_reuse(fd: BorrowedFd<'_>, on: bool) -> io::Result<()> {
     set_int_option(fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, on.into())
+}
+
+fn set_keepalive(fd: BorrowedFd<'_>, on: bool) -> io::Result<()> {
+    set_int_option(fd, libc::SOL_SOCKET, libc::SO_KEEPALIVE, on.into())
 }

@@ -18,6 +18,11 @@ impl<const N: usize> Map<N> {
         self.0.insert(key, value.as_bytes())
     }
 
+    /// Whether it has an entry.
+    pub fn contains(&self, key: &[u8; N]) -> bool {
+        self.0.get::<u64>(key).is_ok()
+    }
+
     /// Removes an entry. Fails with ENOENT if there is none.
     pub fn remove(&self, key: &[u8; N]) -> io::Result<()> {
         self.0.access(BPF_MAP_DELETE_ELEM, key, None)

@@ -27,7 +27,7 @@ use crate::net::ebpf::kernel_memory::KernelMemory;
 
 pub(crate) use self::iterators::SocketDescriptor;
 pub use self::loopback::{Handshake, Injector, Loopback};
-pub use self::record::{Record, Role, SocketAddress};
+pub use self::record::{Record, Role, SocketAddress, Variables};
 
 /// Checks that this kernel's TCP sockets can migrate.
 ///

@@ -1,0 +1,138 @@
+//! Brings a socket that was restored during pre-copy up to date with its [`Progress`], without connecting it again.
+//!
+//! Its receive queue follows the [copy of the source's](crate::queues) in each round, so the pause adds only the last
+//! bytes. Its send queue is filled in the pause, because Linux can't drop unsent data from it; [`unsent`](crate::kernel::unsent)
+//! keeps that short.
+
+use std::io;
+use std::os::fd::AsFd;
+
+use netstack::portable::{Connection, Endpoint};
+use netstack::{Direction, QueueId};
+use sys::net::kernel_tcp::Injector;
+use sys::socket::{int_option, set_int_option};
+
+use super::connection::{self, Repair};
+use super::early::Early;
+use super::ports::EphemeralPorts;
+use crate::error::NetError;
+use crate::kernel::KernelTcp;
+use crate::kernel::offsets::{self, Offset};
+use crate::kernel::progress::Progress;
+use crate::queues::{Copies, QueueKey, Update};
+
+/// The receive queue of an early socket.
+#[derive(Debug, Default)]
+pub(super) struct Unread {
+    bytes: usize,
+    /// All bytes that it has got, modulo 2^32.
+    added: u32,
+    state: Likeness,
+}
+
+/// How that relates to the copy of the source's queue.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Likeness {
+    #[default]
+    Equal,
+    /// It has missed an update.
+    Behind,
+    /// An update has failed, so the socket must be rebuilt.
+    Unknown,
+}
+
+impl KernelTcp {
+    /// Applies the updates of receive queues to the early sockets too.
+    pub(crate) fn follow_queues(&mut self, updates: &[Update]) {
+        for Update { key, keep, bytes } in updates {
+            let QueueKey::Connection(queue) = key else { continue };
+            let Some(early) = self.early_queues.get(queue).and_then(|key| self.early.get_mut(key)) else { continue };
+            let is_equal = early.unread.state == Likeness::Equal && *keep <= early.unread.bytes;
+            early.unread.state = match early.unread.state {
+                Likeness::Unknown => Likeness::Unknown,
+                _ if *keep > 0 && !is_equal => Likeness::Behind,
+                _ => early.advance(*keep, bytes).map_or(Likeness::Unknown, |()| Likeness::Equal),
+            };
+        }
+    }
+
+    /// Takes the records of the final image, with the data that they omit and that their sockets don't have yet.
+    pub(crate) fn expect_progress(&mut self, records: Vec<Progress>, copies: &mut Copies) -> Result<(), NetError> {
+        for (index, record) in records.into_iter().enumerate() {
+            let key = record.0;
+            let unknown = || NetError::Corrupt(format!("socket {key} was never copied"));
+            let mut connection = self.previewed.remove(&key).ok_or_else(unknown)?;
+            record.apply(&mut connection);
+            let (local, remote) = (connection.local, connection.remote);
+            let is_tracked = self.early_queues.get(&QueueId::new(local, remote, Direction::Receive)) == Some(&key);
+            let early = self.early.get(&key).filter(|_| is_tracked && index < offsets::CAPACITY);
+            let unread = early.map(|it| &it.unread).filter(|it| it.state != Likeness::Unknown);
+            let has_data =
+                unread.is_some_and(|it| it.state == Likeness::Equal && it.bytes == connection.unread.omitted);
+            let queues = [(Direction::Receive, &mut connection.unread), (Direction::Send, &mut connection.written)];
+            for (direction, queue) in queues.into_iter().skip(has_data.into()).filter(|(_, it)| it.omitted > 0) {
+                let (key, len) = (QueueKey::Connection(QueueId::new(local, remote, direction)), queue.omitted);
+                (queue.bytes, queue.omitted) = (copies.take(key, len).ok_or_else(|| key.missing())?.split_tail(len), 0);
+            }
+            if unread.is_some() { &mut self.caught_up } else { &mut self.overtaken }.insert(key, connection);
+        }
+        Ok(())
+    }
+}
+
+impl Early {
+    /// Whether the socket's options let it catch up. Filling its queues would be stopped by some, and undo others.
+    pub(super) fn can_catch_up(&self) -> bool {
+        let options = self.socket.as_ref().map(|socket| &socket.options.tcp);
+        options.is_some_and(|it| !it.cork && it.receive_buffer.is_none() && it.send_buffer.is_none())
+    }
+
+    /// Gives the socket the state of `connection`, whose numbers become the socket's. Returns their former differences.
+    pub(super) fn catch_up(
+        &mut self,
+        connection: &mut Connection,
+        (ports, injector): (EphemeralPorts, &Injector<'_>),
+    ) -> io::Result<Offset> {
+        if connection.unread.omitted == 0 {
+            let bytes = std::mem::take(&mut connection.unread.bytes);
+            self.advance(0, &bytes)?;
+            connection.unread.omitted = bytes.len();
+        }
+        let Some(Endpoint::Connection(first)) = self.socket.as_ref().map(|socket| &socket.endpoint) else {
+            return Err(io::ErrorKind::NotConnected.into());
+        };
+        let (snd_una, rcv_nxt) = (first.snd_una, first.rcv_nxt.wrapping_add(self.unread.added));
+        let offset = Offset {
+            send: connection.snd_una.wrapping_sub(snd_una),
+            receive: connection.rcv_nxt.wrapping_sub(rcv_nxt),
+        };
+        (connection.snd_una, connection.rcv_nxt) = (snd_una, rcv_nxt);
+        let fd = self.fd.as_fd();
+        Repair { fd, family: self.family, ports, connection, injector, is_early: false }.catch_up()?;
+        if self.unread.bytes > 0 {
+            // Repair mode queues data without waking an epoll instance. This option does.
+            set_int_option(
+                fd,
+                libc::SOL_SOCKET,
+                libc::SO_RCVLOWAT,
+                int_option(fd, libc::SOL_SOCKET, libc::SO_RCVLOWAT)?,
+            )?;
+        }
+        Ok(offset)
+    }
+
+    /// Drops all but the last `keep` unread bytes, and appends `bytes`.
+    fn advance(&mut self, keep: usize, bytes: &[u8]) -> io::Result<()> {
+        let fd = self.fd.as_fd();
+        while self.unread.bytes > keep {
+            let dropped = sys::socket::discard(fd, self.unread.bytes - keep)?;
+            self.unread.bytes -= std::num::NonZero::new(dropped).ok_or(io::ErrorKind::UnexpectedEof)?.get();
+        }
+        if !bytes.is_empty() {
+            connection::append_unread(fd, bytes, keep + bytes.len())?;
+            self.unread.bytes += bytes.len();
+            self.unread.added = self.unread.added.wrapping_add(bytes.len() as u32);
+        }
+        Ok(())
+    }
+}
