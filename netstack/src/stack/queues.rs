@@ -65,6 +65,13 @@ impl QueueCopy {
         self.0.is_empty()
     }
 
+    /// The bytes from `offset` on, in two parts.
+    #[must_use]
+    pub fn parts_from(&self, offset: usize) -> [&[u8]; 2] {
+        let offset = offset.min(self.len());
+        self.0.parts(offset, self.len() - offset)
+    }
+
     /// Drops all but the last `keep` bytes, and appends `bytes`.
     pub fn advance(&mut self, keep: usize, bytes: &[u8]) {
         self.0.consume(self.len().saturating_sub(keep));

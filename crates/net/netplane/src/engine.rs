@@ -111,8 +111,14 @@ impl Arrival {
     /// Takes a message of a [`crate::QueueBatch`].
     pub fn add_queues(&mut self, message: &[u8]) -> Result<(), NetError> {
         let updates = crate::queues::decode(message)?;
-        self.engine.kernel.iter_mut().for_each(|kernel| kernel.follow_queues(&updates));
-        self.queues.apply(updates)
+        let Some(kernel) = &mut self.engine.kernel else { return self.queues.apply(updates) };
+        let send_queues = kernel.follow_queues(&updates);
+        self.queues.apply(updates)?;
+        if send_queues.is_empty() {
+            return Ok(());
+        }
+        let filled = self.engine.namespace.run(|| kernel.fill_send_queues(&send_queues, &self.queues));
+        filled.map_err(NetError::io("fill the send queues of the job's sockets"))
     }
 
     /// Returns non-blocking sockets, in order, that the process with this host PID gets as these fds. Returns fewer near the fd limit.

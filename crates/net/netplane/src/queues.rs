@@ -28,7 +28,7 @@
 use std::ops::Range;
 
 use api::sockets::SocketKey;
-use netstack::{QueueCopy, QueueId};
+use netstack::{Direction, QueueCopy, QueueId};
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +75,8 @@ pub struct QueueBatch {
     pub queued_bytes: u64,
     /// Those among them that the target didn't have.
     pub new_bytes: u64,
+    /// The others of the send queues whose start has moved, which a kernel socket must get again.
+    pub shifted_bytes: u64,
     /// The connections of this step, none of which is pre-copied as idle.
     pub connections: u32,
     /// Whether this step ends the round.
@@ -128,6 +130,10 @@ impl Ledger {
             Some(sent) if sent.offsets.contains(&start) && sent.offsets.end <= end => sent.offsets.end,
             _ => start,
         };
+        let is_send_queue = matches!(key, QueueKey::Connection(id) if id.direction() == Direction::Send);
+        if is_send_queue && sent.is_some_and(|sent| sent.offsets.start != start) {
+            self.batch.shifted_bytes += known - start;
+        }
         let missing = (end - known) as usize;
         let bytes = if missing > 0 { read(missing) } else { Vec::new() };
         self.batch.new_bytes += missing as u64;
@@ -189,6 +195,10 @@ impl Copies {
             self.queues.extend((!copy.is_empty()).then_some((key, copy)));
         }
         Ok(())
+    }
+
+    pub fn get(&self, key: QueueKey) -> Option<&QueueCopy> {
+        self.queues.get(&key)
     }
 
     /// Removes a copy, and returns it if it has this length.

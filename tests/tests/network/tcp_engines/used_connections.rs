@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::process::Child;
 
 use tests::cli::assert_says;
 use tests::pattern::Pattern;
@@ -51,6 +52,60 @@ fn connect(fixture: &Fixture, job: &mut Python, server: SocketAddr) -> TcpStream
     stream
 }
 
+/// Returns once the target has the job's connections. The migration pauses after `done.set()` at the latest.
+fn begin_move(fixture: &Fixture, job: &mut Python, target: &str) -> Child {
+    job.run("done.clear(); threading.Thread(target=dirty).start()");
+    let moving = fixture.migd("A", &["move", "job", target, "--bandwidth", "8m"]).spawn().unwrap();
+    let has_sockets = |init: &str| {
+        let table = std::fs::read_to_string(format!("/proc/{init}/net/tcp6")).unwrap_or_default();
+        table.contains(":0050 ")
+    };
+    let children = |shim| std::fs::read_to_string(format!("/proc/{shim}/task/{shim}/children")).unwrap_or_default();
+    let arriving = || String::from_iter(fixture.shims(target).into_iter().map(children));
+    wait_until("the target has the sockets", || arriving().split_whitespace().any(has_sockets));
+    moving
+}
+
+#[test]
+fn long_send_queues_are_filled_early_and_stay_exact() {
+    const WORDS: u32 = 4 << 20;
+    let fixture = Setup::default().up();
+    let mut job = Python::start(&fixture, "A", "job", &["--tcp", KERNEL]);
+    job.run(SERVER);
+    let streams = addresses(&fixture, "job", 80).map(|server| connect(&fixture, &mut job, server));
+    job.run(&format!(
+        "import array
+def flood(stream):
+    stream.settimeout(None)
+    for first in range(0, {WORDS}, 4096): stream.sendall(array.array('I', range(first, first + 4096)))
+for stream in streams: threading.Thread(target=flood, args=[stream]).start()"
+    ));
+    let (mut words, mut pattern) = (0..WORDS, Pattern::new(1));
+    let mut receive = |count: usize| {
+        let expected = Vec::from_iter(words.by_ref().take(count).flat_map(u32::to_ne_bytes));
+        for mut stream in &streams {
+            let mut received = vec![0; expected.len()];
+            stream.read_exact(&mut received).unwrap();
+            assert!(received == expected, "the data from {:?} differs", stream.peer_addr());
+        }
+    };
+    // These stay unread, also in a socket that starts over.
+    let requests = send(&streams, &mut pattern, 20_000);
+    for (target, early, late) in [("B", 0, 0), ("A", 300_000, 0), ("B", 300_000, 300_000), ("A", 0, 0)] {
+        let mut moving = begin_move(&fixture, &mut job, target);
+        receive(early);
+        job.run("done.wait(0.5); done.set()");
+        receive(late);
+        assert!(moving.wait().unwrap().success());
+        fixture.wait_until_empty(if target == "A" { "B" } else { "A" });
+    }
+    let logs = fixture.state_logs();
+    assert!(logs.contains("unsent=") && !logs.contains("unsent=0"), "{logs}");
+    receive(usize::MAX);
+    job.run("echo(20_000)");
+    requests(&streams);
+}
+
 #[test]
 fn data_and_closes_are_exact_after_several_migrations() {
     let fixture = Setup::default().verifying_idle_state().up();
@@ -61,15 +116,7 @@ fn data_and_closes_are_exact_after_several_migrations() {
     // The queues are short enough for the image, or long enough to be copied in each round.
     for (target, bytes) in [("B", 100), ("A", 20_000), ("B", 30_000)] {
         let early = send(&streams, &mut pattern, bytes);
-        job.run("done.clear(); threading.Thread(target=dirty).start()");
-        let mut moving = fixture.migd("A", &["move", "job", target, "--bandwidth", "8m"]).spawn().unwrap();
-        let has_sockets = |init: &str| {
-            let table = std::fs::read_to_string(format!("/proc/{init}/net/tcp6")).unwrap_or_default();
-            table.contains(":0050 ")
-        };
-        let children = |shim| std::fs::read_to_string(format!("/proc/{shim}/task/{shim}/children")).unwrap_or_default();
-        let arriving = || String::from_iter(fixture.shims(target).into_iter().map(children));
-        wait_until("the target has the sockets", || arriving().split_whitespace().any(has_sockets));
+        let mut moving = begin_move(&fixture, &mut job, target);
         job.run(&format!("echo({bytes}); poller.poll(0)"));
         early(&streams);
         let late = send(&streams, &mut pattern, bytes);

@@ -73,7 +73,7 @@ pub(crate) struct KernelTcp {
     /// See [`crate::NetPlane::verify_idle_state`].
     pub(crate) verifies: bool,
     early: restore::early::EarlySockets,
-    /// The receive queues of those that can catch up.
+    /// The queues of those that can catch up.
     early_queues: FxHashMap<QueueId, SocketKey>,
     /// The connections that were sent during pre-copy.
     previewed: FxHashMap<SocketKey, Connection>,

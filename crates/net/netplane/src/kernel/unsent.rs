@@ -1,7 +1,7 @@
 //! Makes the send queues of a server's connections follow their clients' rates.
 //!
 //! Linux sizes a send buffer by the congestion window, which a slow reader leaves large, so it queues about a megabyte for
-//! such a client. A target must write all of that into its sockets during the pause. `TCP_NOTSENT_LOWAT` limits only the
+//! such a client. A migration must copy all of that, and partly in the pause. `TCP_NOTSENT_LOWAT` limits only the
 //! data that isn't in flight, so a fast or distant client keeps its rate. Connections inherit it from their listener.
 //!
 //! The sysctl of that name would also apply to a program that connects to itself, and writes before it reads.

@@ -36,7 +36,9 @@ const SOCKET: Cost = Cost { queries: 0.06, records: 1.5, image_bytes: 6.0 };
 const KERNEL_SOCKET: Cost = Cost { queries: 0.4, ..SOCKET };
 /// What a socket adds if it is active.
 const CONNECTION: Cost = Cost { queries: 0.3, records: 65.0, image_bytes: 650.0 };
-const KERNEL_CONNECTION: Cost = Cost { queries: 3.5, ..CONNECTION };
+/// With the kernel engine: if the target rebuilds the socket, and if it keeps its early one.
+const REBUILT_CONNECTION: Cost = Cost { queries: 3.5, ..CONNECTION };
+const KEPT_CONNECTION: Cost = Cost { queries: 0.5, records: 15.0, image_bytes: 60.0 };
 /// A kibibyte that is written into a kernel socket, and one of shared memory that is compared with what was sent.
 const REQUEUED_KIB: Cost = Cost { queries: 0.045, records: 0.0, image_bytes: 0.0 };
 const COMPARED_KIB: Cost = Cost { queries: 0.025, records: 0.0, image_bytes: 0.0 };
@@ -114,8 +116,9 @@ impl Shape {
     pub fn fixed_downtime(&self, path: Path) -> Breakdown {
         use DowntimeCause::{Containers, Latency, PageTables, Processes, SharedMemory, SocketData, Sockets};
         let Census { processes, threads, descriptors, mappings, .. } = self.census;
-        let (socket, connection, requeued_bytes) = match self.engine {
-            TcpEngine::Kernel => (KERNEL_SOCKET, KERNEL_CONNECTION, self.connections.queued_bytes),
+        let (socket, connection, requeued_bytes) = match (self.engine, self.connections.requeued_bytes) {
+            (TcpEngine::Kernel, Some(bytes)) => (KERNEL_SOCKET, KEPT_CONNECTION, bytes),
+            (TcpEngine::Kernel, None) => (KERNEL_SOCKET, REBUILT_CONNECTION, self.connections.queued_bytes),
             _ => (SOCKET, CONNECTION, 0),
         };
         let mut parts = Breakdown::default();

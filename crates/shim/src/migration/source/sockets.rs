@@ -12,6 +12,8 @@ pub(super) struct SocketRound {
     /// The data that was queued since the previous round.
     pub sent_bytes: u64,
     pub queued_bytes: u64,
+    /// The data that the pause writes into kernel sockets, if the target fills its early ones in each round.
+    pub requeued_bytes: Option<u64>,
     /// The connections whose state the pause must transfer.
     pub active_connections: u32,
     /// The time spent sending.
@@ -39,17 +41,18 @@ impl Driver {
             let (queued_bytes, active_connections) = (load.queued_bytes, load.active_connections);
             return Ok(SocketRound { queued_bytes, active_connections, ..SocketRound::default() });
         }
+        let recipient = self.peer.counterpart().features().sockets;
         if !std::mem::replace(&mut self.precopied, true) {
-            plane
-                .preview(Vec::new(), Some(self.peer.counterpart().features().sockets))
-                .map_err(|error| failed(error_chain(&error)))?;
+            plane.preview(Vec::new(), Some(recipient)).map_err(|error| failed(error_chain(&error)))?;
         }
-        let mut round = SocketRound { is_precopied: true, ..SocketRound::default() };
+        let requeued_bytes = (recipient == netplane::Recipient::KernelEngine).then_some(0);
+        let mut round = SocketRound { is_precopied: true, requeued_bytes, ..SocketRound::default() };
         loop {
             let batch = plane.copy_queues().map_err(|error| failed(error_chain(&error)))?;
             let begun = Instant::now();
             round.sent_bytes += batch.new_bytes;
             round.queued_bytes += batch.queued_bytes;
+            round.requeued_bytes = round.requeued_bytes.map(|bytes| bytes + batch.new_bytes + batch.shifted_bytes);
             round.active_connections += batch.connections;
             for message in batch.messages() {
                 let data = message.map_err(|error| failed(error.to_string()))?;

@@ -1,8 +1,7 @@
 //! Brings a socket that was restored during pre-copy up to date with its [`Progress`], without connecting it again.
 //!
 //! Its receive queue follows the [copy of the source's](crate::queues) in each round, so the pause adds only the last
-//! bytes. Its send queue is filled in the pause, because Linux can't drop unsent data from it; [`unsent`](crate::kernel::unsent)
-//! keeps that short.
+//! bytes. So does a long [send queue](super::send_queue).
 
 use std::io;
 use std::os::fd::AsFd;
@@ -24,9 +23,9 @@ use crate::queues::{Copies, QueueKey, Update};
 /// The receive queue of an early socket.
 #[derive(Debug, Default)]
 pub(super) struct Unread {
-    bytes: usize,
+    pub bytes: usize,
     /// All bytes that it has got, modulo 2^32.
-    added: u32,
+    pub added: u32,
     state: Likeness,
 }
 
@@ -42,11 +41,17 @@ enum Likeness {
 }
 
 impl KernelTcp {
-    /// Applies the updates of receive queues to the early sockets too.
-    pub(crate) fn follow_queues(&mut self, updates: &[Update]) {
+    /// Applies the updates of receive queues to the early sockets too. Returns their send queues that have changed.
+    pub(crate) fn follow_queues(&mut self, updates: &[Update]) -> Vec<QueueId> {
+        let mut send_queues = Vec::new();
         for Update { key, keep, bytes } in updates {
             let QueueKey::Connection(queue) = key else { continue };
             let Some(early) = self.early_queues.get(queue).and_then(|key| self.early.get_mut(key)) else { continue };
+            if queue.direction() == Direction::Send {
+                early.unsent.follow(*keep, bytes.len());
+                send_queues.push(*queue);
+                continue;
+            }
             let is_equal = early.unread.state == Likeness::Equal && *keep <= early.unread.bytes;
             early.unread.state = match early.unread.state {
                 Likeness::Unknown => Likeness::Unknown,
@@ -54,6 +59,7 @@ impl KernelTcp {
                 _ => early.advance(*keep, bytes).map_or(Likeness::Unknown, |()| Likeness::Equal),
             };
         }
+        send_queues
     }
 
     /// Takes the records of the final image, with the data that they omit and that their sockets don't have yet.
@@ -66,15 +72,21 @@ impl KernelTcp {
             let (local, remote) = (connection.local, connection.remote);
             let is_tracked = self.early_queues.get(&QueueId::new(local, remote, Direction::Receive)) == Some(&key);
             let early = self.early.get(&key).filter(|_| is_tracked && index < offsets::CAPACITY);
-            let unread = early.map(|it| &it.unread).filter(|it| it.state != Likeness::Unknown);
-            let has_data =
-                unread.is_some_and(|it| it.state == Likeness::Equal && it.bytes == connection.unread.omitted);
-            let queues = [(Direction::Receive, &mut connection.unread), (Direction::Send, &mut connection.written)];
-            for (direction, queue) in queues.into_iter().skip(has_data.into()).filter(|(_, it)| it.omitted > 0) {
+            let early = early.filter(|it| it.unread.state != Likeness::Unknown && it.can_keep_unsent(&connection));
+            let (unread, unsent) = early.map_or((0, 0), |Early { unread, unsent, .. }| {
+                let is_equal = unread.state == Likeness::Equal && unread.bytes == connection.unread.omitted;
+                (if is_equal { unread.bytes } else { 0 }, unsent.bytes)
+            });
+            let queues = [
+                (Direction::Receive, &mut connection.unread, unread),
+                (Direction::Send, &mut connection.written, unsent),
+            ];
+            for (direction, queue, present) in queues.into_iter().filter(|(_, it, present)| it.omitted > *present) {
                 let (key, len) = (QueueKey::Connection(QueueId::new(local, remote, direction)), queue.omitted);
-                (queue.bytes, queue.omitted) = (copies.take(key, len).ok_or_else(|| key.missing())?.split_tail(len), 0);
+                let mut copy = copies.take(key, len).ok_or_else(|| key.missing())?;
+                (queue.bytes, queue.omitted) = (copy.split_tail(len - present), present);
             }
-            if unread.is_some() { &mut self.caught_up } else { &mut self.overtaken }.insert(key, connection);
+            if early.is_some() { &mut self.caught_up } else { &mut self.overtaken }.insert(key, connection);
         }
         Ok(())
     }
@@ -122,7 +134,7 @@ impl Early {
     }
 
     /// Drops all but the last `keep` unread bytes, and appends `bytes`.
-    fn advance(&mut self, keep: usize, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn advance(&mut self, keep: usize, bytes: &[u8]) -> io::Result<()> {
         let fd = self.fd.as_fd();
         while self.unread.bytes > keep {
             let dropped = sys::socket::discard(fd, self.unread.bytes - keep)?;

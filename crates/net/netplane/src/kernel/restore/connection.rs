@@ -68,6 +68,20 @@ pub(super) fn append_unread(fd: BorrowedFd<'_>, bytes: &[u8], total: usize) -> i
     super::set_reuse(fd, true)
 }
 
+/// Adds data to the send queue of an early socket whose window is closed, and which then has `total` bytes.
+pub(super) fn append_unsent(fd: BorrowedFd<'_>, parts: [&[u8]; 2], total: usize, notsent_lowat: u32) -> io::Result<()> {
+    resize(fd, libc::SO_SNDBUFFORCE, total + RECEIVE_BUFFER)?;
+    set_int_option(fd, IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, i32::MAX)?;
+    parts.into_iter().try_for_each(|part| send(fd, part, MsgFlags::empty()))?;
+    set_int_option(fd, IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, notsent_lowat.cast_signed())
+}
+
+/// Fails if the connection has timed out.
+pub(super) fn ensure_connected(fd: BorrowedFd<'_>) -> io::Result<()> {
+    nix::sys::socket::getpeername::<nix::sys::socket::SockaddrStorage>(fd.as_raw_fd())?;
+    Ok(())
+}
+
 fn send(fd: BorrowedFd<'_>, mut bytes: &[u8], flags: MsgFlags) -> io::Result<()> {
     while !bytes.is_empty() {
         bytes = &bytes
@@ -158,14 +172,21 @@ impl Repair<'_> {
         self.set_windows(it.rcv_nxt, (it.snd_wnd, it.snd_wnd.max(WINDOW)), it.rcv_wnd)
     }
 
-    /// In place of [`Repair::rebuild`], for an established socket that has the sequence numbers and the unread data. It leaves repair mode.
+    /// Keeps an early socket, which expects the byte `rcv_nxt`, from sending data.
+    pub fn close_window(&self, rcv_nxt: u32) -> io::Result<()> {
+        self.set(libc::TCP_REPAIR, REPAIR_ON)?;
+        self.set_windows(rcv_nxt, (0, self.connection.snd_wnd.max(WINDOW)), self.connection.rcv_wnd)?;
+        leave_repair(self.fd)
+    }
+
+    /// In place of [`Repair::rebuild`], for an established socket that has the sequence numbers and the omitted data. It leaves repair mode.
     pub fn catch_up(&self) -> io::Result<()> {
         let it = self.connection;
-        if !it.written.bytes.is_empty() {
+        if self.unacknowledged() > 0 {
             // This also makes epoll poll it again.
             self.set(libc::TCP_NOTSENT_LOWAT, i32::MAX)?;
         }
-        self.size_buffers(0, it.written.bytes.len() + RECEIVE_BUFFER)?;
+        self.size_buffers(0, self.unacknowledged() + RECEIVE_BUFFER)?;
         self.set(libc::TCP_REPAIR, REPAIR_ON)?;
         self.set_clock()?;
         if it.outstanding > 0 {
@@ -182,9 +203,15 @@ impl Repair<'_> {
         if it.state == State::SynSent {
             self.connect()?;
         }
-        if !it.written.bytes.is_empty() {
+        if self.unacknowledged() > 0 {
             self.write(self.sent()..it.written.bytes.len())?;
             self.set(libc::TCP_NOTSENT_LOWAT, 0)?;
+        }
+        if it.written.omitted > 0 {
+            // This answers the socket's window probes, and makes it send what the window allows.
+            let ack = it.peer_segment(Content::Ack, it.rcv_nxt, it.snd_una, it.snd_wnd);
+            self.injector.deliver((it.local, it.remote), &ack)?;
+            ensure_connected(self.fd)?;
         }
         if it.is_write_shut() && it.state != State::FinWait2 && it.outstanding <= it.written.bytes.len() {
             unix::shutdown(self.fd, Half::Write)?;
@@ -193,8 +220,8 @@ impl Repair<'_> {
             draw_ack(self.injector, it, WINDOW)?;
         }
         // Buffers that kept their spare room would grow with every migration.
-        if self.unread() + it.written.bytes.len() > RECEIVE_BUFFER / 2 {
-            self.size_buffers(0, (it.written.bytes.len() / 2).clamp(RECEIVE_BUFFER, SEND_BUFFER_MAX))?;
+        if self.unread() + self.unacknowledged() > RECEIVE_BUFFER / 2 {
+            self.size_buffers(0, (self.unacknowledged() / 2).clamp(RECEIVE_BUFFER, SEND_BUFFER_MAX))?;
         }
         Ok(())
     }
@@ -202,6 +229,10 @@ impl Repair<'_> {
     /// The socket has the bytes that the connection omits.
     fn unread(&self) -> usize {
         self.connection.unread.bytes.len() + self.connection.unread.omitted
+    }
+
+    fn unacknowledged(&self) -> usize {
+        self.connection.written.bytes.len() + self.connection.written.omitted
     }
 
     fn sent(&self) -> usize {
@@ -215,7 +246,7 @@ impl Repair<'_> {
         if promised.max(2 * self.unread()) > RECEIVE_BUFFER {
             resize(self.fd, libc::SO_RCVBUFFORCE, promised.clamp(RECEIVE_BUFFER, RECEIVE_BUFFER_MAX).max(receive_min))?;
         }
-        if !it.written.bytes.is_empty() {
+        if self.unacknowledged() > 0 {
             resize(self.fd, libc::SO_SNDBUFFORCE, send)?;
         }
         Ok(())

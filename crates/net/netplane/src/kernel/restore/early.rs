@@ -11,6 +11,7 @@ use rustc_hash::FxHashMap;
 use super::catch_up::Unread;
 use super::connection::Repair;
 use super::ports::{EphemeralPorts, leave_repair};
+use super::send_queue::Unsent;
 use super::{set_keepalive, set_reuse};
 use crate::bridge::options::kernel_options::SocketOptions;
 use crate::bridge::{Connect, Family, ProgramSocket};
@@ -29,11 +30,13 @@ pub(in crate::kernel) struct Early {
     /// Whether a process has it.
     pub is_placed: bool,
     pub(super) unread: Unread,
+    pub(super) unsent: Unsent,
 }
 
 impl Early {
     fn new(fd: OwnedFd, family: Family, socket: Option<ProgramSocket>) -> Early {
-        Early { fd, family, socket: socket.map(Box::new), is_placed: false, unread: Unread::default() }
+        let (unread, unsent) = Default::default();
+        Early { fd, family, socket: socket.map(Box::new), is_placed: false, unread, unsent }
     }
 
     /// Whether `socket` can be rebuilt in this one, which keeps its descriptor and epoll registrations.
@@ -68,7 +71,8 @@ impl KernelTcp {
                 continue;
             };
             self.previewed.insert(socket.key, connection.clone());
-            let queue = QueueId::new(connection.local, connection.remote, Direction::Receive);
+            let queues =
+                [Direction::Receive, Direction::Send].map(|it| QueueId::new(connection.local, connection.remote, it));
             let restore = || {
                 let fd = socket.options.open()?;
                 socket.options.apply_to_unbound(fd.as_fd(), self.user)?;
@@ -88,7 +92,9 @@ impl KernelTcp {
             match restore() {
                 Ok(fd) => {
                     let (key, early) = (socket.key, Early::new(fd, family, Some(socket)));
-                    self.early_queues.extend(early.can_catch_up().then_some((queue, key)));
+                    if early.can_catch_up() {
+                        self.early_queues.extend(queues.map(|queue| (queue, key)));
+                    }
                     self.early.insert(key, early);
                 }
                 // An earlier connection with the same addresses has closed since it was sent.

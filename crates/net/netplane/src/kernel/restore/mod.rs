@@ -6,6 +6,7 @@ mod catch_up;
 pub(super) mod connection;
 pub(super) mod early;
 mod ports;
+mod send_queue;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -82,6 +83,7 @@ impl KernelTcp {
             early = unchanged.len(),
             caught_up = self.caught_up.len(),
             rebuilt = rebuilt.len(),
+            unsent = unchanged.iter().map(|early| early.unsent.bytes).sum::<usize>(),
             "restored the sockets"
         );
         let connected =
@@ -105,7 +107,7 @@ impl KernelTcp {
             if let Some(connection) = connection {
                 Repair { fd: fd.as_fd(), family, ports, connection, injector: &injector, is_early: false }.resume()?;
             }
-            if connection.is_some_and(|it| !it.written.bytes.is_empty()) {
+            if connection.is_some_and(|it| it.written.bytes.len() + it.written.omitted > 0) {
                 options.apply(fd.as_fd())?;
             } else {
                 // An early socket has this option, and repair mode has cleared it.
