@@ -106,7 +106,7 @@ class Run:
 def describe(path):
     status = os.lstat(path)
     if stat.S_ISLNK(status.st_mode):
-        return os.readlink(path)
+        return os.readlink(path), status.st_nlink
     if stat.S_ISDIR(status.st_mode):
         return oct(status.st_mode)
     with open(path, "rb") as file:

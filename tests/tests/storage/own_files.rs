@@ -52,8 +52,9 @@ fn compare_with_native_runs(disks: Disks) {
             format!("{load}; prepare('p', 'tx'); run = Run({seed}, 'ptx'); {steps}print(run.result(), end='')");
         let output = Command::new("/usr/bin/python3").args(["-c", &script]).current_dir(&native).output().unwrap();
         let expected = text(&output.stdout);
-        let difference = expected.lines().zip(found.lines()).find(|(expected, found)| expected != found);
-        assert_eq!((difference, expected.len()), (None, found.len()), "{}", text(&output.stderr));
+        let lines = expected.lines().zip(found.lines()).enumerate();
+        let differences = Vec::from_iter(lines.filter(|(_, (expected, found))| expected != found).take(10));
+        assert_eq!((differences, expected.len()), (vec![], found.len()), "{}", text(&output.stderr));
         assert_eq!(fixture.sh("B", &untouched), before);
         for node in ["A", "B"] {
             fixture.sh(node, &format!("rm -rf {project} {temporary} {absolute}"));

@@ -128,7 +128,7 @@ pub(super) struct Listed {
     equal: HashMap<FileId, Key>,
     /// The directories in which the job has written files that the target gets.
     written_directories: BTreeSet<Vec<u8>>,
-    /// The target's names of each regular file that was sent.
+    /// The target's names of each file that was sent, other than a directory.
     names: BTreeSet<(Identity, Key)>,
     /// The state of the files that are likely to be sent again.
     summaries: HashMap<Identity, Summary>,
@@ -419,7 +419,7 @@ impl Listed {
         self.add(path, Claim::WRITTEN, Cause::Claim);
     }
 
-    /// The target's names of the regular files with this device and inode number.
+    /// The target's names of the files with this device and inode number.
     fn names_of(&self, id: FileId) -> impl Iterator<Item = &(Identity, Key)> {
         let first = (Identity { id, born_ns: 0, class: Class::Regular }, Key::default());
         self.names.range(first..).take_while(move |(file, _)| file.id == id)

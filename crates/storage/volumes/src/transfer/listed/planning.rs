@@ -81,8 +81,8 @@ impl Listed {
                 }
                 let (ours, theirs) =
                     (Inspected::read(&self.root.folder, &key).at(|| self.root.shown(&key))?, Inspected::default());
-                let is_relinked =
-                    ours.status.is_some_and(|it| it.kind == FileKind::Regular && self.relinked.contains(&it.id()));
+                let is_linkable = |it: &Status| matches!(it.kind, FileKind::Regular | FileKind::Symlink);
+                let is_relinked = ours.status.filter(is_linkable).is_some_and(|it| self.relinked.contains(&it.id()));
                 if is_relinked && !claim.contains(Claim::WRITTEN) {
                     self.adopt(&key);
                     continue;

@@ -247,7 +247,12 @@ impl ListReplica {
 
     fn link(&mut self, path: &[u8], to: &LinkTo) -> io::Result<()> {
         match to {
-            LinkTo::Path(from) => self.save_file(from).and_then(|()| stash::hard_link(&self.top, from, path))?,
+            LinkTo::Path(from) => {
+                if scan::status(&self.top, from)?.is_some_and(|it| it.kind == FileKind::Regular) {
+                    self.save_file(from)?;
+                }
+                stash::hard_link(&self.top, from, path)?;
+            }
             LinkTo::Stashed(slot) => {
                 let stashed = self.stashed.remove(slot).ok_or(io::ErrorKind::InvalidInput)?;
                 stashed.restore(&self.top, path)?;

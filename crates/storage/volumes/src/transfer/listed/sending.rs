@@ -220,7 +220,7 @@ impl Listed {
 
     fn set_sent(&mut self, key: &Key, ours: Identity) {
         (self.entry(key).theirs, self.entry(key).seen) = (Theirs::Sent(ours), None);
-        self.names.extend((ours.class == Class::Regular).then(|| (ours, key.clone())));
+        self.names.insert((ours, key.clone()));
     }
 
     fn touch_parent(&self, pass: &mut Pass<'_>, key: &[u8]) {
@@ -300,7 +300,10 @@ impl Listed {
             _ => Vec::new(),
         };
         let (path, symlink) = (key.to_vec().into(), symlink.into());
-        pass.connection.change(Change::Create { path, kind: status.kind, inode: status.inode, symlink })?;
+        pass.connection.change(match self.name_of(ours) {
+            Some(name) => Change::Link { path, to: LinkTo::Path(name.to_vec().into()) },
+            None => Change::Create { path, kind: status.kind, inode: status.inode, symlink },
+        })?;
         match ours.class {
             Class::Directory => self.entry(key).theirs = Theirs::Directory(Standing::New),
             _ => self.set_sent(key, ours),
