@@ -58,6 +58,7 @@ pub fn predict(job: &Job, link: LinkQuality, limits: MigrationLimits) -> checkpo
     let active = sockets.connections.within(shape.setup_time(path).max(SAMPLE_SHORT) + 2 * path.rtt);
     shape.connections.active_connections = u32::try_from(active).unwrap_or(u32::MAX);
     shape.connections.queued_bytes = sockets.data.total;
+    shape.connections.requeued_bytes = Some(sockets.data.within(SAMPLE_SHORT + path.rtt));
     let workload = Workload {
         memory: Changes::through([short, long].map(|sample| (sample.interval, sample.dirty_bytes)), memory),
         sockets: sockets.data,
