@@ -58,7 +58,8 @@ fn output_input_and_status_pass_through() {
 #[test]
 fn attach_without_follow_returns_while_the_job_keeps_writing() {
     let cluster = Cluster::new();
-    let shim = cluster.a.shim(&["yes"], 1, false);
+    // A faster writer could fill the log, which then drops its start, before the client attaches.
+    let shim = cluster.a.shim(&["sh", "-c", "while :; do echo; done"], 1, false);
     let until = Instant::now() + TIMEOUT;
     while shim.status().output_bytes == 0 {
         assert!(Instant::now() < until, "the job writes nothing");

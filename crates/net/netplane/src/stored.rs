@@ -8,13 +8,13 @@ use std::borrow::Cow::{self, Borrowed};
 use netstack::StackImage;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::bridge::Progress;
 use crate::bridge::data::delegation::ThreadsImage;
 use crate::bridge::{BridgeImage, SocketImage, SocketKey};
 use crate::capture::CaptureImage;
 use crate::edge::EdgeImage;
 use crate::home::RemoteStackImage;
 use crate::image::NetImage;
-use crate::kernel::progress::Progress;
 use crate::queues::Update;
 use crate::resolver::ResolverImage;
 use crate::stack::InnerImage;

@@ -26,7 +26,7 @@ pub use copies::baseline::Baseline;
 pub use copies::locks::{Lock, Writer};
 pub use copies::lookup::Lookup;
 pub use copies::mark::{CopyState, Mark};
-pub use copies::retirement::unretired;
+pub use copies::retired_path::unretired;
 pub use copies::root::Root;
 pub use copies::storage::{Location, Storage, StorageSettings};
 pub use error::{Side, StorageError};

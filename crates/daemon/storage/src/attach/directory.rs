@@ -19,6 +19,7 @@ use volumes::{CopyState, Mark};
 use crate::context::StorageContext;
 use crate::copies::records::{list, refuse_if_used, user_of};
 use crate::files::paths;
+use crate::upkeep::retirement::overlap;
 use crate::upkeep::{staleness, unclaimed};
 use crate::{blocking, copies};
 
@@ -54,11 +55,6 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         RESERVED.send_modify(|reserved| reserved.retain(|path| !self.0.contains(path)));
     }
-}
-
-/// Whether one directory is or contains the other.
-pub(crate) fn overlap(one: &str, other: &str) -> bool {
-    Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
 }
 
 /// The volume for a new job's directory; `None` if the directory is to become a new one.

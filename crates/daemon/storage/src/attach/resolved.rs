@@ -21,7 +21,7 @@ use crate::binds::{classify, spares, write_back};
 use crate::blocking;
 use crate::context::StorageContext;
 use crate::copies::{self, records};
-use crate::upkeep::{registration, survey, unclaimed};
+use crate::upkeep::{registration, retirement, survey, unclaimed};
 
 /// A job's storage whose volumes are on this node.
 #[derive(Debug, Default)]
@@ -230,7 +230,7 @@ impl Resolved {
             }
         };
         let name = volume.name();
-        if let Some(other) = self.storage.volumes().map(VolumeRecord::name).find(|it| directory::overlap(it, name)) {
+        if let Some(other) = self.storage.volumes().map(VolumeRecord::name).find(|it| retirement::overlap(it, name)) {
             return Err(match other == name {
                 true => invalid(format!("volume {name} is given twice")),
                 false => invalid(format!("{name} overlaps the volume {other} on node {}", start.node.name)),

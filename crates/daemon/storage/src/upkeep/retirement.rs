@@ -14,7 +14,6 @@ use daemon_node::task::boxed;
 use file_record::places;
 use volumes::{CopyState, Selection, StorageError, Time};
 
-use crate::attach::directory::overlap;
 use crate::blocking;
 use crate::context::StorageContext;
 use crate::copies::{self, inventory};
@@ -79,4 +78,9 @@ fn uses(job: &LocalJob, directory: &str) -> bool {
     let works_there = !storage.has_images() && Path::new(&job.spec().cwd).starts_with(directory);
     matches!(job.status().phase, Phase::Starting | Phase::Receiving | Phase::Running | Phase::Moving { .. })
         && (works_there || storage.binds().any(|(_, bind)| is_origin(bind)))
+}
+
+/// Whether one directory is or contains the other.
+pub(crate) fn overlap(one: &str, other: &str) -> bool {
+    Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
 }

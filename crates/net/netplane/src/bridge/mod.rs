@@ -54,6 +54,7 @@ pub(super) use fds::keys::Scan;
 pub(crate) use image::BridgeImage;
 pub(super) use image::SocketImage;
 pub(super) use image::portable::{Connect, ProgramSocket, socket_error};
+pub(super) use image::progress::Progress;
 pub(super) use image::queues::Copied;
 pub(super) use sockaddr::Family;
 

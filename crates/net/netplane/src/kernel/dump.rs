@@ -41,10 +41,9 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use sys::net::kernel_tcp::{Record, Role};
 
 use super::descriptors::Descriptors;
-use super::progress::{self, Progress};
-use super::{KernelTcp, decode, obstacles, queues};
+use super::{KernelTcp, decode, obstacles, progress, queues};
 use crate::bridge::options::kernel_options::SocketOptions;
-use crate::bridge::{BridgeImage, Connect, Family, ProgramSocket, SocketImage};
+use crate::bridge::{BridgeImage, Connect, Family, ProgramSocket, Progress, SocketImage};
 use crate::freeze::Freeze;
 use crate::image::preview::{NetPreview, Recipient};
 use crate::queues::Ledger;

@@ -8,7 +8,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
 
 use super::mark::Mark;
-use super::retirement;
+use super::retired_path;
 use crate::error::is_gone;
 use crate::files::status::{FileKind, Status};
 use crate::files::tree::{DirHandle, MARK, join, proc_path};
@@ -75,7 +75,7 @@ pub(crate) fn look_up(root: &DirHandle, path: &[u8]) -> io::Result<Lookup> {
     let (mut walked, mut existing_depth, mut mount_depth, mut mark, mut is_diverted) = (Vec::new(), 0, 0, None, false);
     for name in &names {
         walked = join(&walked, name);
-        walked = retirement::find(root, &walked).unwrap_or(walked);
+        walked = retired_path::find(root, &walked).unwrap_or(walked);
         let next = match root.open_beneath(&walked, OFlags::PATH, 0) {
             Err(error) if is_gone(&error) => {
                 is_diverted = error.kind() != io::ErrorKind::NotFound;

@@ -9,7 +9,7 @@
 //! | [`mark`] | the extended attribute that says whose copy a tree is, and whether it is complete |
 //! | [`seal`] | whether another program has changed a stale copy |
 //! | [`baseline`] | which files at a target are old versions of a volume's, and so may be replaced |
-//! | [`retirement`] | takes a stale directory from its path |
+//! | [`retirement`], [`retired_path`] | take a stale directory from its path, and find it again |
 //! | [`allowance`] | the memory that transfers may use |
 //! | [`provenance`] | which directories migd has created |
 
@@ -19,6 +19,7 @@ pub(crate) mod locks;
 pub(crate) mod lookup;
 pub(crate) mod mark;
 pub(crate) mod provenance;
+pub(crate) mod retired_path;
 pub(crate) mod retirement;
 pub(crate) mod root;
 pub(crate) mod seal;

@@ -15,14 +15,12 @@ use std::sync::{Mutex, PoisonError};
 
 use rustix::fs::{CWD, RenameFlags};
 
-use super::mark::{CopyState, Mark};
+use super::mark::CopyState;
+use super::retired_path::SUFFIX;
 use super::root::Root;
-use super::storage::{Storage, relative};
 use crate::error::{At, Result};
 use crate::files::flags::overriding_flags;
-use crate::files::tree::{DirHandle, proc_path};
-
-const SUFFIX: &str = ".migd-stale";
+use crate::files::tree::proc_path;
 
 /// Held from the look at a mark or a name until the rename.
 static RENAMING: Mutex<()> = Mutex::new(());
@@ -65,34 +63,6 @@ impl Root {
         let former = place.file_name().and_then(|name| name.as_bytes().strip_suffix(SUFFIX.as_bytes()));
         former.is_some() && former == self.shown(&[]).file_name().map(OsStrExt::as_bytes)
     }
-}
-
-impl Storage {
-    /// The path that a volume's directory has now, for users.
-    pub fn place_of(&self, path: &Path) -> PathBuf {
-        let retired = self.top().ok().and_then(|top| find(&top, relative(path)));
-        retired.map_or_else(|| path.to_owned(), |retired| Path::new("/").join(OsStr::from_bytes(&retired)))
-    }
-}
-
-/// A path as it was before a directory on it was retired. A shell that works there has the new one.
-pub fn unretired(path: &Path) -> PathBuf {
-    let former =
-        |name| OsStr::from_bytes(OsStr::as_bytes(name).strip_suffix(SUFFIX.as_bytes()).unwrap_or(name.as_bytes()));
-    path.iter().map(former).collect()
-}
-
-/// The path of the retired copy that stands for `path`, if that is missing or an empty directory without a mark.
-pub(super) fn find(top: &DirHandle, path: &[u8]) -> Option<Vec<u8>> {
-    let retired = [path, SUFFIX.as_bytes()].concat();
-    top.status(&retired).ok()??;
-    Mark::read(top, &retired).ok()??;
-    let is_vacant = match top.names(path) {
-        Ok(names) => names.is_empty() && Mark::read(top, path).is_ok_and(|mark| mark.is_none()),
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
-    };
-    let is_mount_point = crate::files::scan::status(top, path).ok()?.is_some_and(|it| it.is_mount_root);
-    (is_vacant && !is_mount_point).then_some(retired)
 }
 
 fn rename(from: &Path, to: &Path, flags: RenameFlags) -> io::Result<()> {

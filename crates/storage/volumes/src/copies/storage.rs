@@ -19,7 +19,7 @@ use super::baseline::Baseline;
 use super::locks::{Lock, Locks, Writer};
 use super::lookup::{self, Lookup, Space};
 use super::mark::{self, CopyState};
-use super::retirement;
+use super::retired_path;
 use super::root::Root;
 use crate::error::{At, Result, is_gone};
 use crate::files::content::Digest;
@@ -194,6 +194,12 @@ impl Storage {
         pinned.and_then(|pinned| scan::children(&DirHandle::of(pinned, path.to_owned()))).at(|| path.to_owned())
     }
 
+    /// The path that a volume's directory has now, for users.
+    pub fn place_of(&self, path: &Path) -> PathBuf {
+        let retired = self.top().ok().and_then(|top| retired_path::find(&top, relative(path)));
+        retired.map_or_else(|| path.to_owned(), |retired| Path::new("/").join(std::ffi::OsStr::from_bytes(&retired)))
+    }
+
     /// Opens a tree; `None` if the node doesn't have it.
     ///
     /// # Errors
@@ -203,7 +209,7 @@ impl Storage {
         let opened = match location {
             Location::Directory(_) => {
                 let top = self.top()?;
-                let place = retirement::find(&top, relative(&path));
+                let place = retired_path::find(&top, relative(&path));
                 let opened = top.open_beneath(place.as_deref().unwrap_or(relative(&path)), OFlags::DIRECTORY, 0);
                 opened.map(|folder| (DirHandle::of(folder, top.shown(relative(&path))), None))
             }

@@ -16,6 +16,7 @@
 //! | [`mount_table`] | the mounts, from /proc |
 //! | [`users`] | the processes that have files open |
 //! | [`leases`] | the files that have leases |
+//! | [`write_protection`] | makes writes through mappings visible |
 
 pub(crate) mod access;
 pub(crate) mod by_inode;
@@ -31,3 +32,4 @@ pub(crate) mod sharing;
 pub(crate) mod status;
 pub mod tree;
 pub(crate) mod users;
+pub(crate) mod write_protection;

@@ -15,6 +15,7 @@
 //! | [`growth`] | grows its file system |
 //! | [`backing`] | allocates the disk blocks that it uses or will use next |
 //! | [`reservation`] | whether its disk can do that |
+//! | [`reserve_loan`] | lends the copy of a full image some of ext4's reserved blocks |
 //! | [`space`] | limits it to its disk's free space |
 //! | [`disk`] | the usage of that disk |
 
@@ -23,6 +24,7 @@ pub(crate) mod birth_times;
 pub(crate) mod disk;
 pub(crate) mod growth;
 pub(crate) mod reservation;
+pub(crate) mod reserve_loan;
 pub(crate) mod space;
 
 use std::collections::BTreeSet;

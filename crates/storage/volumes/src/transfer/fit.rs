@@ -15,7 +15,6 @@ use rustix::fs::OFlags;
 use super::names::Names;
 use super::protocol::{Change, LinkTo, TreeId};
 use super::replica::{Replica, Replicas};
-use super::reserve::Loan;
 use crate::copies::lookup::Space;
 use crate::copies::storage::Location;
 use crate::error::{At, Result, StorageError};
@@ -25,6 +24,7 @@ use crate::files::status::{FileId, FileKind};
 use crate::files::tree::{last_name, proc_path};
 use crate::image::Image;
 use crate::image::disk::DiskUsage;
+use crate::image::reserve_loan::Loan;
 
 const PAGE_BYTES: u64 = 4096;
 /// The share of one range in an extent tree whose nodes are half full.

@@ -21,7 +21,6 @@ use super::model::{Difference, Inode, Model};
 use super::protocol::{Change, LinkTo, Request, Response, TreeId, TreeSpec};
 use super::scope::{Scanner, Scope};
 use super::work::{Changed, Reading, Repeats, Work};
-use super::write_protection::WriteProtection;
 use super::{Round, delta, renames};
 use crate::copies::mark::Sealing;
 use crate::copies::root::{Root, is_marked};
@@ -36,6 +35,7 @@ use crate::files::ranges::WHOLE;
 use crate::files::scan::{Item, Selection};
 use crate::files::status::{Class, FileKind, Status, Time};
 use crate::files::tree::{parent, proc_path};
+use crate::files::write_protection::WriteProtection;
 use crate::tracking::Tracker;
 
 /// Number of files per hash request.

@@ -11,12 +11,11 @@
 //! | `model`, `known` | its knowledge of the target's names and files |
 //! | `changes` | copies only what differs from a copy that is in use |
 //! | `listed` | both sides of the files that aren't in a tree |
-//! | `write_protection` | makes writes through mappings visible to both kinds |
 //! | `exposure` | whether the target would let other users at the files |
 //! | `identity` | the device number and birth times that an image has on the target |
 //! | `receiver`, `replica`, `stash` | the target's side of the transfer, and of a tree |
 //! | `standby`, `pause` | the source's side of a transfer that keeps a standby copy, and the limit of its pauses |
-//! | `journal`, `fit`, `names`, `reserve` | the target's side of it, and whether its changes fit |
+//! | `journal`, `fit`, `names` | the target's side of it, and whether its changes fit |
 //! | `guard`, `repair` | notice and undo the changes that other programs make to the target's tree |
 //!
 //! # Invariants
@@ -50,12 +49,10 @@ mod receiver;
 mod renames;
 mod repair;
 mod replica;
-mod reserve;
 mod scope;
 mod standby;
 mod stash;
 mod work;
-mod write_protection;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::{self, Read, Write};

@@ -13,7 +13,6 @@ use rustix::io::Errno;
 use super::delta;
 use super::guard::{Alarm, Guard, Inodes, Occasion, Scrutiny};
 use super::protocol::{Change, Examined, LinkTo, Summary, TreeId, TreeSpec};
-use super::reserve::Loan;
 use super::stash::{Stash, Stashed, hard_link};
 use crate::copies::locks::Lock;
 use crate::copies::lookup::Space;
@@ -30,6 +29,7 @@ use crate::files::scan::{self, Selection};
 use crate::files::status::{FileKind, Status, Time};
 use crate::files::tree::{DirHandle, is_within, last_name, moved, parent};
 use crate::image::InodeGoal;
+use crate::image::reserve_loan::Loan;
 
 /// With more changed entries than this, one syncfs(2) is faster than an fsync(2) of each.
 pub(super) const MANY_CHANGES: usize = 128;

@@ -14,6 +14,7 @@
 pub(crate) mod pair_pool;
 pub(super) mod portable;
 pub(crate) mod prepared;
+pub(super) mod progress;
 mod queued_data;
 pub(super) mod queues;
 
@@ -33,6 +34,7 @@ use sys::socket::unix::{self, Half};
 use sys::{fd, socket};
 
 use self::prepared::{Prepared, Reserved};
+use self::progress::Progress;
 use self::queued_data::{QueuedData, peek, peek_from_start, write_queued};
 use self::queues::{Copied, OmittedPair};
 use super::Bridge;
@@ -60,7 +62,7 @@ pub struct BridgeImage {
     /// The data that was queued after the last round of pre-copy.
     pub(crate) queue_updates: Vec<Update>,
     /// The changes of those omitted sockets that have only carried data. Only the kernel engine makes and takes them.
-    pub(crate) progress: Vec<crate::kernel::progress::Progress>,
+    pub(crate) progress: Vec<Progress>,
 }
 
 /// The bridge's state of one socket.

@@ -13,32 +13,13 @@ use sys::socket::{int_option, set_int_option};
 
 use super::connection::{self, Repair};
 use super::early::Early;
+use super::early_queues::Likeness;
 use super::ports::EphemeralPorts;
+use crate::bridge::Progress;
 use crate::error::NetError;
 use crate::kernel::KernelTcp;
 use crate::kernel::offsets::{self, Offset};
-use crate::kernel::progress::Progress;
 use crate::queues::{Copies, QueueKey, Update};
-
-/// The receive queue of an early socket.
-#[derive(Debug, Default)]
-pub(super) struct Unread {
-    pub bytes: usize,
-    /// All bytes that it has got, modulo 2^32.
-    pub added: u32,
-    state: Likeness,
-}
-
-/// How that relates to the copy of the source's queue.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum Likeness {
-    #[default]
-    Equal,
-    /// It has missed an update.
-    Behind,
-    /// An update has failed, so the socket must be rebuilt.
-    Unknown,
-}
 
 impl KernelTcp {
     /// Applies the updates of receive queues to the early sockets too. Returns their send queues that have changed.

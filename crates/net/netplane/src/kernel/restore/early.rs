@@ -8,10 +8,9 @@ use netstack::portable::Endpoint;
 use netstack::{Direction, QueueId};
 use rustc_hash::FxHashMap;
 
-use super::catch_up::Unread;
 use super::connection::Repair;
+use super::early_queues::{Unread, Unsent};
 use super::ports::{EphemeralPorts, leave_repair};
-use super::send_queue::Unsent;
 use super::{set_keepalive, set_reuse};
 use crate::bridge::options::kernel_options::SocketOptions;
 use crate::bridge::{Connect, Family, ProgramSocket};

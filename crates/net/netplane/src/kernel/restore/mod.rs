@@ -5,6 +5,7 @@
 mod catch_up;
 pub(super) mod connection;
 pub(super) mod early;
+mod early_queues;
 mod ports;
 mod send_queue;
 

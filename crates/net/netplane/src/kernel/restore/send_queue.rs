@@ -12,6 +12,7 @@ use sys::net::kernel_tcp::Injector;
 
 use super::connection::{self, Repair};
 use super::early::Early;
+use super::early_queues::Unsent;
 use super::ports::{EphemeralPorts, leave_repair};
 use super::set_reuse;
 use crate::bridge::Connect;
@@ -20,24 +21,6 @@ use crate::queues::{Copies, QueueKey};
 
 /// The pause writes a shorter queue in the time that it would take to rebuild its socket.
 const EARLY_BYTES_MIN: usize = 32 << 10;
-
-/// The send queue of an early socket.
-#[derive(Debug, Default)]
-pub(super) struct Unsent {
-    /// The socket has this many bytes from the start of the copy, unless they are stale.
-    pub bytes: usize,
-    /// The length of the copy of the source's queue.
-    copied: usize,
-    is_stale: bool,
-}
-
-impl Unsent {
-    /// Notes an [update](crate::queues::Update) of the copy.
-    pub fn follow(&mut self, keep: usize, added: usize) {
-        self.is_stale |= self.bytes > 0 && keep != self.copied;
-        self.copied = keep + added;
-    }
-}
 
 impl KernelTcp {
     /// Gives the early sockets what their long send queues lack. Call it in the job's namespace.

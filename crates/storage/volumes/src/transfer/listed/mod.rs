@@ -33,7 +33,6 @@ use rustix::fs::FileType;
 
 use super::known::Stamp;
 use super::protocol::Summary;
-use super::write_protection::WriteProtection;
 use super::{Conflict, Transfer};
 use crate::copies::allowance::Share;
 use crate::copies::lookup::Space;
@@ -44,6 +43,7 @@ use crate::files::content::BlockSize;
 use crate::files::status::{Class, FileId, FileKind, Status};
 use crate::files::tree::parent;
 use crate::files::users::{self, User};
+use crate::files::write_protection::WriteProtection;
 use crate::tracking::Tracker;
 
 bitflags::bitflags! {

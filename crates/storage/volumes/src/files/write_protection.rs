@@ -9,7 +9,7 @@ use crate::files::status::Status;
 
 /// The method of each file system, by its device.
 #[derive(Default)]
-pub(super) struct WriteProtection(HashMap<u64, WriteTracking>);
+pub(crate) struct WriteProtection(HashMap<u64, WriteTracking>);
 
 /// When a file system updates the `ctime` for a write through a mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use crate::image::backing::BLOCK_BYTES;
 const LOAN_MAX: u64 = 2048;
 
 /// Lasts until it is dropped.
-pub(super) struct Loan {
+pub(crate) struct Loan {
     attribute: PathBuf,
     reserved: u64,
 }
