@@ -45,7 +45,11 @@ fn a_read_only_directory_follows_its_origin(fixture: &Fixture) {
 }
 
 fn a_copy_outlasts_the_disk_of_its_origin(fixture: &Fixture) {
-    fixture.sh("A", "mkdir /srv/disk; mount -t tmpfs disk /srv/disk; echo 1 >/srv/disk/file");
+    // The mount point is as old as the disk's content.
+    fixture.sh(
+        "A",
+        "cd /srv; mkdir disk; time=$(stat -c %y disk); mount -t tmpfs disk disk; echo 1 >disk/file; touch -d \"$time\" disk",
+    );
     migd(fixture, "run -d --name job --stop-timeout 0 -w / -v /srv/disk:/mnt:ro sleep 1000", 0);
     migd(fixture, "move job B", 0);
     fixture.sh("A", "umount -l /srv/disk");

@@ -69,8 +69,14 @@ pub async fn fetch(
         return Err(unavailable("runs an earlier release"));
     }
     let (copy, own) = (copies::new_name(job, bind), bind.clone());
-    let found = blocking(node, move |node| node.volumes.look_up(&bind_files::source(&node.volumes, &own)?)).await?;
-    let modified_ms = found.status.map_or(0, |status| status.modified.unix_ms());
+    let modified_ms = blocking(node, move |node| {
+        let path = bind_files::source(&node.volumes, &own)?;
+        // An origin loses the copy's entries after that time. A mount point may have been made in the same clock tick.
+        let has_entries = path.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+        let earliest = |status: Status| status.modified.unix_ms().saturating_add(has_entries.into());
+        node.volumes.look_up(&path).map(|found| found.status.map_or(0, earliest))
+    })
+    .await?;
     let request = request::SendBindChanges {
         bind: Box::new(bind.clone()),
         to: node.address(),
