@@ -226,7 +226,7 @@ requests!(enum BindRequest in PeerRequest::Bind {
     /// unless it has this fingerprint.
     SendBind { bind: Box<Bind>, to: NodeAddress, copy: String, fingerprint: Option<u64> } -> SentBind,
     /// That node, the origin, sends the entries in which it differs from the bind's copy to a new scratch directory of the
-    /// requesting node, unless it is still in the `known` state. `modified_ms` is the mtime of the bind's copy.
+    /// requesting node, unless it is still in the `known` state. `modified_ms` is the earliest mtime of an emptied origin.
     SendBindChanges { bind: Box<Bind>, to: NodeAddress, copy: String, known: Option<OriginState>, modified_ms: u64 }
         -> BindChanges,
     /// The name of that node's latest copy.
