@@ -151,6 +151,10 @@ fn a_volume_offers_the_whole_disk_and_takes_about_what_it_uses() {
     wait_until("the volume offers the rest of the disk", || free_blocks() > 25 << 18);
     sh("rm large; echo text > small");
     wait_until("the space is returned", || taken_mb() < 400);
+    // A slow unmount keeps the device for several passes of the guard.
+    let device = File::open(sh("findmnt -no SOURCE /mnt").trim()).expect("the loop device");
     migd(&fixture, "stop db");
+    std::thread::sleep(std::time::Duration::from_millis(500));
+    drop(device);
     wait_until("the unused volume has only its journal and its tables", || taken_mb() < 64);
 }

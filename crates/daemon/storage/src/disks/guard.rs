@@ -67,7 +67,7 @@ pub fn main() -> ExitCode {
         io::copy(&mut io::stdin(), &mut io::sink())?;
         while lock.try_lock().is_ok() {
             // The next pass repeats a failed one.
-            if matches!(space.tick(), Ok(Some(states)) if states.is_empty()) {
+            if matches!(space.tick(), Ok(Some(_))) && space.is_idle() {
                 break;
             }
             lock.unlock()?;

@@ -53,6 +53,8 @@ pub struct SpaceGuard {
     directory: PathBuf,
     /// The ext4 mounts of loop devices, by the inode of their directory in sysfs; `None` for those of other images.
     mounts: HashMap<u64, Option<Mounted>>,
+    /// Unmounted images that still have a runway. A mount leaves sysfs before it releases its device.
+    retiring: Vec<Mounted>,
     ballast: Ballast,
     /// The time of the last pass, and [`image::mount_count`] then.
     last_pass: Option<(Instant, u64)>,
@@ -65,7 +67,13 @@ impl SpaceGuard {
 
     /// A guard for the images in `directory`, which need not exist yet.
     pub fn new(directory: PathBuf) -> SpaceGuard {
-        SpaceGuard { directory, mounts: HashMap::new(), ballast: Ballast::default(), last_pass: None, full_since: None }
+        let (mounts, retiring) = Default::default();
+        SpaceGuard { directory, mounts, retiring, ballast: Ballast::default(), last_pass: None, full_since: None }
+    }
+
+    /// Whether the last pass has left nothing to guard or to return.
+    pub fn is_idle(&self) -> bool {
+        self.volumes().next().is_none() && self.retiring.is_empty()
     }
 
     /// Adapts the volumes to the disk's free space. Returns their states by ID if it has examined them. It blocks.
@@ -77,7 +85,7 @@ impl SpaceGuard {
         let is_early = |at: Instant| at.elapsed() < RELAXED_PERIOD.min(PERIOD_PER_VOLUME * volumes);
         let is_calm = self.full_since.is_none() && !self.volumes().any(Mounted::is_active);
         if let Some((at, _)) = self.last_pass.filter(|(_, before)| *before == count)
-            && (volumes == 0 || is_early(at) && is_calm && self.room_bytes()? > AMPLE_BYTES)
+            && (self.is_idle() || is_early(at) && is_calm && self.room_bytes()? > AMPLE_BYTES)
         {
             return Ok(None);
         }
@@ -103,7 +111,13 @@ impl SpaceGuard {
             let find = || Mounted::find(Path::new(&entry.file_name()), &self.directory, keep_bytes).ok();
             self.mounts.extend(known.remove(&entry.ino()).or_else(find).map(|found| (entry.ino(), found)));
         }
-        known.into_values().flatten().map(Mounted::retire).for_each(note);
+        let mut retiring = std::mem::take(&mut self.retiring);
+        retiring.extend(known.into_values().flatten());
+        retiring.retain_mut(|former| {
+            self.volumes().any(|volume| volume.id == former.id)
+                || former.retire().map_err(|error| note(Err(error))).is_ok_and(|progress| progress.is_pending())
+        });
+        self.retiring = retiring;
         Ok(self.mounts.len() == entries.len())
     }
 

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use sys::fs::loop_device::LoopDevice;
@@ -31,7 +32,7 @@ const SLACK_BLOCKS_MAX: u64 = 65_536;
 const GROWTH: (u64, u64) = (5, 65_536);
 /// How long a volume keeps its runway after its last change.
 const ACTIVE: Duration = Duration::from_secs(60);
-/// An image that takes this much more than its file system uses has a surplus from an earlier mount.
+/// An image that takes this much more than its file system uses has a surplus.
 const SURPLUS_BLOCKS_MIN: u64 = 16_384;
 
 /// The state of a mounted managed volume.
@@ -132,11 +133,7 @@ impl Mounted {
         mounted.measure()?;
         mounted.changed_at.take_if(|_| mounted.usage.delayed_blocks == 0);
         mounted.observe(&source)?;
-        // Nearly all inode tables are holes.
-        let used = (mounted.backing.blocks - mounted.backing.table_blocks()).saturating_sub(mounted.usage.free.blocks);
-        if inode.blocks() * 512 / BLOCK_BYTES > used + SURPLUS_BLOCKS_MIN {
-            mounted.runway.distrust(Instant::now());
-        }
+        mounted.find_surplus()?;
         mounted.grace = is_new.then(|| (mounted.usage.free.blocks.saturating_sub(GRACE.0), Instant::now()));
         // A failure is repeated, and reported, by the next call.
         let _ = mounted.back(keep_bytes);
@@ -199,19 +196,31 @@ impl Mounted {
         if surplus.is_empty() { Ok(()) } else { trim(&self.open_root()?, &self.sysfs, surplus) }
     }
 
-    /// Returns the runway and the freed blocks of an image that has been unmounted.
-    pub fn retire(mut self) -> io::Result<()> {
+    /// Returns the runway and the freed blocks of an image that has been unmounted, once its device is free.
+    pub fn retire(&mut self) -> io::Result<Poll<()>> {
         if self.is_preallocated || self.changed_at.is_none() && !self.runway.has_surplus() {
-            return Ok(());
+            return Ok(Poll::Ready(()));
         }
-        let spec = ImageSpec::new(self.id, 0, rustix::fs::minor(self.device));
-        let Some(image) = Image::open_unused(&self.image, &spec)? else { return Ok(()) };
+        let spec = ImageSpec::new(self.id.clone(), 0, rustix::fs::minor(self.device));
+        let Some(image) = Image::open_unused(&self.image, &spec)? else { return Ok(Poll::Pending) };
         let (device, now) = (File::open(image.device())?, Instant::now());
         let backing = Backing::read(&device)?;
         self.runway.observe(backing.groups(&device)?, now);
         let sysfs = File::open(Path::new(SYSFS).join(image.device().file_name().unwrap_or_default()))?;
-        let root = File::open(proc_path(&image.root(self.image)?))?;
-        trim(&root, &sysfs, self.runway.take_surplus(&backing, &device, Surplus::All)?)
+        let root = File::open(proc_path(&image.root(self.image.clone())?))?;
+        self.find_surplus()?;
+        trim(&root, &sysfs, self.runway.take_surplus(&backing, &device, Surplus::All)?).map(Poll::Ready)
+    }
+
+    /// Looks for blocks that the runway has no record of: those of an earlier mount, and those that a trim has skipped
+    /// because their transaction was late.
+    fn find_surplus(&mut self) -> io::Result<()> {
+        // Nearly all inode tables are holes.
+        let used = (self.backing.blocks - self.backing.table_blocks()).saturating_sub(self.usage.free.blocks);
+        if self.image.metadata()?.blocks() * 512 / BLOCK_BYTES > used + SURPLUS_BLOCKS_MIN {
+            self.runway.distrust(Instant::now());
+        }
+        Ok(())
     }
 
     fn observe(&mut self, device: &File) -> io::Result<()> {
