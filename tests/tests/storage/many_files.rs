@@ -82,9 +82,9 @@ fn a_migration_that_would_exceed_the_daemons_memory_is_refused() {
 }
 
 #[test]
-#[ignore = "slow: copies 100,000 files four times"]
-fn a_volume_needs_at_most_400_bytes_per_file() {
-    for (title, options) in &KINDS[1..] {
+#[ignore = "slow: copies 100,000 files six times"]
+fn a_daemon_needs_at_most_400_bytes_per_file() {
+    for (title, options) in KINDS {
         let bytes = measure(title, options, 100_000, "x");
         assert!(bytes <= 400.0, "{title}: {bytes} bytes per file");
     }

@@ -6,8 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The memory that a transfer needs for an entry besides its name.
 const ENTRY_BYTES: u64 = 340;
-/// The same for a listed file, besides its path.
-const LISTED_BYTES: u64 = 480;
 /// The rest of the daemon has this much, or half of a small limit.
 const OTHER_BYTES: u64 = 128 << 20;
 
@@ -37,17 +35,9 @@ impl Allowance {
 }
 
 impl Share {
-    /// Adds a tree's entry with this name. The error is transient if other transfers cause it.
+    /// Adds an entry with this name. The error is transient if other transfers cause it.
     pub fn add(&mut self, name: &[u8]) -> io::Result<()> {
-        self.grow(ENTRY_BYTES + name.len() as u64)
-    }
-
-    /// As [`Share::add`], for a file outside the trees.
-    pub fn add_listed(&mut self, path: &[u8]) -> io::Result<()> {
-        self.grow(LISTED_BYTES + path.len() as u64)
-    }
-
-    fn grow(&mut self, bytes: u64) -> io::Result<()> {
+        let bytes = ENTRY_BYTES + name.len() as u64;
         let Allowance { limit_bytes, used_bytes } = &*self.allowance;
         let room = limit_bytes - OTHER_BYTES.min(limit_bytes / 2);
         self.bytes += bytes;

@@ -6,6 +6,7 @@
 //! | module | contents |
 //! | --- | --- |
 //! | this one | the claims, and what the target has at each path |
+//! | `paths` | stores the paths |
 //! | `planning` | decides whether the target's entry may be replaced, and expands directories |
 //! | `sending` | the source's side of a round |
 //! | `inspection`, `receiving` | the target's side of those two, and the rollback |
@@ -20,17 +21,18 @@
 
 mod file_mark;
 pub(super) mod inspection;
+mod paths;
 mod planning;
 pub(super) mod receiving;
 mod sending;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use file_record::{Access, Page, Version};
 use rustix::fs::FileType;
 
+use self::paths::{PathId, Paths};
 use super::known::Stamp;
 use super::protocol::Summary;
 use super::{Conflict, Transfer};
@@ -105,37 +107,35 @@ pub struct Refusal {
     pub conflict: Conflict,
 }
 
-/// A path relative to the node's root.
-type Key = Arc<[u8]>;
-
 pub(super) struct Listed {
     spec: ListSpec,
     root: Root,
-    entries: BTreeMap<Key, Entry>,
+    /// By their paths, which are relative to the node's root.
+    entries: Paths<Entry>,
     memory: Share,
     /// Set once the daemon has no memory for further entries.
     shortage: Option<StorageError>,
     versions: HashSet<Version>,
-    unplanned: BTreeMap<Key, Cause>,
+    unplanned: BTreeMap<PathId, Cause>,
     /// The paths to send, with the source's entries when they were planned.
-    unsent: BTreeMap<Key, Option<Identity>>,
+    unsent: BTreeMap<PathId, Option<Identity>>,
     /// The paths that are [`Claim::HELD`] or [`Claim::GROWING`].
-    open: BTreeSet<Key>,
+    open: BTreeSet<PathId>,
     /// The files that the job may change without a claim of any name that they have.
     unnamed_writes: HashSet<FileId>,
     /// The files to which the job has added links, and a name of each file that is [`Theirs::Equal`].
     relinked: HashSet<FileId>,
-    equal: HashMap<FileId, Key>,
+    equal: HashMap<FileId, PathId>,
     /// The directories in which the job has written files that the target gets.
-    written_directories: BTreeSet<Vec<u8>>,
-    /// The target's names of each file that was sent, other than a directory.
-    names: BTreeSet<(Identity, Key)>,
+    written_directories: BTreeSet<PathId>,
+    /// The paths that are [`Theirs::Sent`], after the source's inode numbers.
+    names: BTreeSet<(u64, PathId)>,
     /// The state of the files that are likely to be sent again.
     summaries: HashMap<Identity, Summary>,
     /// The mount points of both nodes, once they are needed.
     places: Option<HashMap<Vec<u8>, Option<Place>>>,
     /// The parents and permissions for which the exposure is checked.
-    exposed: HashSet<(Vec<u8>, u32, u32, u32)>,
+    exposed: HashSet<(PathId, u32, u32, u32)>,
     /// The part of the job's record that the target lacks, in compressed pages, and whether it has the start.
     record: (Vec<Vec<u8>>, bool),
     /// The versions that the two nodes are left with, and that the record lacks.
@@ -203,7 +203,7 @@ enum Standing {
 }
 
 /// An inode of the source. The birth time tells it from an earlier one with the same number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Identity {
     id: FileId,
     born_ns: u32,
@@ -255,7 +255,7 @@ impl Transfer {
         self.listed = Some(Box::new(Listed {
             spec,
             root: self.open(&Location::directory(Path::new("/")))?,
-            entries: BTreeMap::new(),
+            entries: Paths::new(),
             memory: self.storage.memory.share(),
             shortage: None,
             versions: HashSet::new(),
@@ -287,11 +287,11 @@ impl Transfer {
         let Some(listed) = self.listed.as_mut().filter(|it| !it.is_excluded(path) && it.shortage.is_none()) else {
             return;
         };
-        let key = listed.add(relative(path), claim, Cause::Claim);
-        if claim.contains(Claim::GROWING) || listed.entries[&key].claim.contains(Claim::HELD) {
-            listed.open.insert(key);
+        let id = listed.add_path(relative(path), claim, Cause::Claim);
+        if claim.contains(Claim::GROWING) || listed.entries[id].claim.contains(Claim::HELD) {
+            listed.open.insert(id);
         } else {
-            listed.open.remove(&key);
+            listed.open.remove(&id);
         }
     }
 
@@ -301,9 +301,8 @@ impl Transfer {
         for file in files.iter().map(|&(device, inode)| FileId { device, inode }) {
             listed.relinked.insert(file);
             listed.unnamed_writes.extend(listed.block_size.map(|_| file));
-            let names =
-                listed.equal.remove(&file).into_iter().chain(listed.names_of(file).map(|(_, name)| name.clone()));
-            Vec::from_iter(names).iter().for_each(|name| listed.adopt(name));
+            let names = listed.equal.remove(&file).into_iter().chain(listed.names_of(file).map(|(_, name)| name));
+            Vec::from_iter(names).into_iter().for_each(|name| listed.adopt(name));
         }
     }
 
@@ -327,36 +326,40 @@ impl Transfer {
 
     /// Whether the target gets the source's entry at this path from the list.
     pub fn is_listed(&self, path: &Path) -> bool {
-        let entry = self.listed.as_ref().and_then(|listed| listed.entries.get(relative(path)));
-        entry.is_some_and(|entry| !entry.claim.is_empty() && entry.theirs.is_followed())
+        self.listed_entry(path).is_some_and(|entry| !entry.claim.is_empty() && entry.theirs.is_followed())
     }
 
     /// Whether the list has found the target's regular file at this path to be equal to the source's.
     pub fn is_listed_as_equal(&self, path: &Path) -> bool {
-        self.listed.as_ref().is_some_and(|listed| listed.theirs(relative(path)) == Theirs::Equal)
+        self.listed_entry(path).is_some_and(|entry| entry.theirs == Theirs::Equal)
     }
 
     /// The directories in which the target gets files that the job has written.
     pub fn written_directories(&self) -> impl Iterator<Item = PathBuf> {
-        self.listed.iter().flat_map(|listed| listed.written_directories.iter().map(|path| listed.root.shown(path)))
+        self.listed.iter().flat_map(|listed| listed.written_directories.iter().map(|id| listed.shown(*id)))
     }
 
     /// The claim of a path so far.
     pub fn claim_of(&self, path: &Path) -> Claim {
-        self.listed.as_ref().and_then(|it| it.entries.get(relative(path))).map_or(Claim::empty(), |entry| entry.claim)
+        self.listed_entry(path).map_or(Claim::empty(), |entry| entry.claim)
     }
 
     /// Finds a process outside the tree of `job` that writes to an open file that the target gets, and that `matters`.
     pub fn find_other_writer(&self, job: sys::Pid, matters: impl Fn(&Path) -> bool) -> Option<(PathBuf, User)> {
         let listed = self.listed.as_ref()?;
         let open =
-            listed.open.iter().filter(|key| listed.theirs(key).is_followed() && matters(&listed.root.shown(key)));
-        let files = HashMap::<_, _>::from_iter(open.filter_map(|key| {
-            let status = listed.root.status(key).ok()??;
-            Some(((status.device, status.inode), key))
+            listed.open.iter().copied().filter(|id| listed.theirs(*id).is_followed() && matters(&listed.shown(*id)));
+        let files = HashMap::<_, _>::from_iter(open.filter_map(|id| {
+            let status = listed.status(id).ok()??;
+            Some(((status.device, status.inode), id))
         }));
         let user = users::find_writer(&files.keys().copied().collect(), Some(job))?;
-        Some((listed.root.shown(files[&user.file]), user))
+        Some((listed.shown(files[&user.file]), user))
+    }
+
+    fn listed_entry(&self, path: &Path) -> Option<Entry> {
+        let entries = &self.listed.as_ref()?.entries;
+        Some(entries[entries.find(relative(path))?])
     }
 }
 
@@ -383,14 +386,20 @@ impl Listed {
         self.spec.excluded.iter().any(|excluded| path.starts_with(excluded))
     }
 
+    /// As [`Listed::add`], for a path that may be new.
+    fn add_path(&mut self, path: &[u8], claim: Claim, cause: Cause) -> PathId {
+        let id = self.entries.insert(path, |name| {
+            if self.shortage.is_none() {
+                self.shortage = self.memory.add(name).at(|| self.root.shown(parent(path))).err();
+            }
+        });
+        self.add(id, claim, cause);
+        id
+    }
+
     /// Claims a path, and has it planned with the directories above it.
-    fn add(&mut self, path: &[u8], claim: Claim, cause: Cause) -> Key {
-        let known = self.entries.get_key_value(path).map(|(key, _)| Arc::clone(key));
-        if let (None, None) = (&known, &self.shortage) {
-            self.shortage = self.memory.add_listed(path).at(|| self.root.shown(parent(path))).err();
-        }
-        let key = known.unwrap_or_else(|| path.into());
-        let entry = self.entries.entry(Arc::clone(&key)).or_default();
+    fn add(&mut self, id: PathId, claim: Claim, cause: Cause) {
+        let entry = &mut self.entries[id];
         let gained = claim - entry.claim;
         if gained.contains(Claim::WRITTEN) && !entry.theirs.is_followed() {
             entry.theirs = Theirs::Unknown;
@@ -399,30 +408,30 @@ impl Listed {
             entry.seen = None;
         }
         entry.claim |= claim - Claim::GROWING;
-        self.unplanned.entry(Arc::clone(&key)).and_modify(|it| *it = cause.max(*it)).or_insert(cause);
-        let mut above = parent(path);
-        while !above.is_empty() && !self.unplanned.contains_key(above) && self.theirs(above) == Theirs::Unknown {
-            let key = Key::from(above);
-            self.entries.entry(Arc::clone(&key)).or_default();
-            self.unplanned.insert(key, Cause::Descendant);
-            above = parent(above);
+        self.unplanned.entry(id).and_modify(|it| *it = cause.max(*it)).or_insert(cause);
+        let mut above = self.entries.parent(id);
+        while !self.unplanned.contains_key(&above) && self.theirs(above) == Theirs::Unknown {
+            self.unplanned.insert(above, Cause::Descendant);
+            above = self.entries.parent(above);
         }
-        key
     }
 
     /// Claims a path as written that the job's record lacks, and adds it to the target's record.
-    fn adopt(&mut self, path: &[u8]) {
-        if !self.entries[path].claim.contains(Claim::WRITTEN) && self.spec.purpose.moves_job() {
-            let entries = vec![([b"/", path].concat().into(), Access::WRITTEN)];
+    fn adopt(&mut self, id: PathId) {
+        if !self.entries[id].claim.contains(Claim::WRITTEN) && self.spec.purpose.moves_job() {
+            let entries = vec![([b"/", &self.entries.path(id)[..]].concat().into(), Access::WRITTEN)];
             self.extend_record(&Page { entries, ..Page::default() });
         }
-        self.add(path, Claim::WRITTEN, Cause::Claim);
+        self.add(id, Claim::WRITTEN, Cause::Claim);
     }
 
     /// The target's names of the files with this device and inode number.
-    fn names_of(&self, id: FileId) -> impl Iterator<Item = &(Identity, Key)> {
-        let first = (Identity { id, born_ns: 0, class: Class::Regular }, Key::default());
-        self.names.range(first..).take_while(move |(file, _)| file.id == id)
+    fn names_of(&self, file: FileId) -> impl Iterator<Item = (Identity, PathId)> {
+        let alike = self.names.range((file.inode, PathId::ROOT)..=(file.inode, PathId::LAST));
+        alike.filter_map(move |(_, id)| match self.theirs(*id) {
+            Theirs::Sent(sent) if sent.id == file => Some((sent, *id)),
+            _ => None,
+        })
     }
 
     fn note_version(&mut self, path: &[u8], status: &Status) {
@@ -432,15 +441,17 @@ impl Listed {
         }
     }
 
-    fn theirs(&self, path: &[u8]) -> Theirs {
-        match path {
-            [] => Theirs::Directory(Standing::Targets),
-            path => self.entries.get(path).map_or(Theirs::Unknown, |entry| entry.theirs),
-        }
+    fn theirs(&self, id: PathId) -> Theirs {
+        if id == PathId::ROOT { Theirs::Directory(Standing::Targets) } else { self.entries[id].theirs }
     }
 
-    fn entry(&mut self, path: &[u8]) -> &mut Entry {
-        self.entries.get_mut(path).expect("each claimed path and each directory above it has an entry")
+    fn shown(&self, id: PathId) -> PathBuf {
+        self.root.shown(&self.entries.path(id))
+    }
+
+    /// The source's entry.
+    fn status(&self, id: PathId) -> Result<Option<Status>> {
+        self.root.status(&self.entries.path(id))
     }
 }
 

@@ -1,12 +1,12 @@
 //! Decides for each claimed path whether the target's entry may be replaced, and finds the paths beneath claimed directories.
 
 use std::collections::{HashMap, HashSet};
-use std::ops::Bound;
 
 use serde_bytes::ByteBuf;
 
 use super::inspection::{Barrier, Inspected};
-use super::{Cause, Claim, Identity, Key, Listed, Place, Purpose, Refusal, Seen, Standing, Theirs, version_of};
+use super::paths::PathId;
+use super::{Cause, Claim, Identity, Listed, Place, Purpose, Refusal, Seen, Standing, Theirs, version_of};
 use crate::copies::mark::{CopyState, Mark};
 use crate::error::{At, Result, StorageError, is_gone};
 use crate::files::content::Digest;
@@ -24,7 +24,8 @@ const REPOSITORIES: [&[u8]; 3] = [b".git", b".hg", b".svn"];
 
 /// A path that is being planned.
 struct Case {
-    key: Key,
+    id: PathId,
+    path: Vec<u8>,
     claim: Claim,
     cause: Cause,
     place: Place,
@@ -61,45 +62,45 @@ impl Listed {
     pub(super) fn plan(&mut self, transfer: &mut Transfer) -> Result<Vec<Refusal>> {
         let mut refusals = Vec::new();
         // The target's files that are removed are known by the versions beneath renamed directories.
-        let renamed = self.unplanned.keys().filter(|key| self.entries[*key].claim.contains(Claim::RENAMED));
-        for key in Vec::from_iter(renamed.cloned()) {
-            if !self.place(transfer, &key)?.is_shared {
-                self.add_renamed_versions(&key)?;
+        let renamed = self.unplanned.keys().copied().filter(|id| self.entries[*id].claim.contains(Claim::RENAMED));
+        for id in Vec::from_iter(renamed) {
+            if !self.place(transfer, &self.entries.path(id))?.is_shared {
+                self.add_renamed_versions(id)?;
             }
         }
         while !self.unplanned.is_empty() {
             self.shortage.take().map_or(Ok(()), Err)?;
             transfer.connection.pace(0)?;
             let mut cases = Vec::new();
-            for (key, cause) in Vec::from_iter(std::iter::from_fn(|| self.unplanned.pop_first()).take(BATCH)) {
-                let place = self.place(transfer, &key)?;
-                let claim = self.entries[&key].claim;
+            for (id, cause) in Vec::from_iter(std::iter::from_fn(|| self.unplanned.pop_first()).take(BATCH)) {
+                let (path, claim) = (self.entries.path(id), self.entries[id].claim);
+                let place = self.place(transfer, &path)?;
                 if place.is_shared {
                     // The path may lead to a mount that isn't shared.
-                    self.entry(&key).theirs = Theirs::Directory(Standing::Targets);
+                    self.entries[id].theirs = Theirs::Directory(Standing::Targets);
                     continue;
                 }
                 let (ours, theirs) =
-                    (Inspected::read(&self.root.folder, &key).at(|| self.root.shown(&key))?, Inspected::default());
+                    (Inspected::read(&self.root.folder, &path).at(|| self.shown(id))?, Inspected::default());
                 let is_linkable = |it: &Status| matches!(it.kind, FileKind::Regular | FileKind::Symlink);
                 let is_relinked = ours.status.filter(is_linkable).is_some_and(|it| self.relinked.contains(&it.id()));
                 if is_relinked && !claim.contains(Claim::WRITTEN) {
-                    self.adopt(&key);
+                    self.adopt(id);
                     continue;
                 }
-                cases.push(Case { key, claim, cause, place, ours, theirs, has_same_data: false });
+                cases.push(Case { id, path, claim, cause, place, ours, theirs, has_same_data: false });
             }
             self.inspect(transfer, &mut cases)?;
             self.compare(transfer, &mut cases)?;
             let mut writers = self.find_writers(transfer, &cases)?;
             for case in &cases {
                 if self.is_open_to_judgment(case) {
-                    let verdict = writers.remove(&case.key).map_or_else(|| self.judge(case), Err);
-                    self.entry(&case.key).theirs = verdict.clone().unwrap_or(Theirs::Kept);
+                    let verdict = writers.remove(&case.id).map_or_else(|| self.judge(case), Err);
+                    self.entries[case.id].theirs = verdict.clone().unwrap_or(Theirs::Kept);
                     match verdict {
                         Ok(_) => self.account_for(transfer, case)?,
                         Err(conflict) => {
-                            refusals.push(Refusal { path: self.root.shown(&case.key), claim: case.claim, conflict });
+                            refusals.push(Refusal { path: self.root.shown(&case.path), claim: case.claim, conflict });
                         }
                     }
                 }
@@ -107,18 +108,17 @@ impl Listed {
                     .status
                     .iter()
                     .filter(|_| !case.claim.is_empty())
-                    .for_each(|it| self.note_version(&case.key, it));
-                if !case.claim.is_empty() && self.theirs(&case.key).is_followed() {
+                    .for_each(|it| self.note_version(&case.path, it));
+                if !case.claim.is_empty() && self.theirs(case.id).is_followed() {
                     let ours = case.ours.status.filter(|status| status.kind != FileKind::Socket);
-                    self.has_copies |= ours.is_some() || self.theirs(&case.key) != Theirs::Absent;
-                    if case.is_written() && !self.written_directories.contains(parent(&case.key)) {
-                        self.written_directories.insert(parent(&case.key).to_vec());
-                    }
-                    self.unsent.insert(case.key.clone(), ours.as_ref().map(Identity::of));
+                    self.has_copies |= ours.is_some() || self.theirs(case.id) != Theirs::Absent;
+                    self.written_directories.extend(case.is_written().then(|| self.entries.parent(case.id)));
+                    self.unsent.insert(case.id, ours.as_ref().map(Identity::of));
                 }
             }
             self.expand(transfer, &cases)?;
         }
+        refusals.sort_by(|one, other| one.path.cmp(&other.path));
         Ok(refusals)
     }
 
@@ -158,30 +158,29 @@ impl Listed {
     /// Sockets belong to running programs, and a file that the job has only read may have been removed since.
     fn is_open_to_judgment(&self, case: &Case) -> bool {
         let is_in_their_repository = || {
-            let mut above =
-                std::iter::successors(Some(&case.key[..]), |it| (!it.is_empty()).then(|| parent(it))).skip(1);
-            above.any(|it| REPOSITORIES.contains(&last_name(it)) && !self.theirs(it).is_followed())
+            let mut above = self.entries.ancestors(case.id).skip(1);
+            above.any(|it| REPOSITORIES.contains(&self.entries.name(it)) && !self.theirs(it).is_followed())
         };
-        self.theirs(&case.key) == Theirs::Unknown
+        self.theirs(case.id) == Theirs::Unknown
             && case.ours.kind() != Some(FileKind::Socket)
             && (case.is_written() || case.ours.status.is_some() && (case.claim.is_empty() || !is_in_their_repository()))
     }
 
     /// Whether the target can have nothing at a path, because it is to get the directory above.
-    fn is_vacant(&self, path: &[u8]) -> bool {
-        let above = self.theirs(parent(path));
+    fn is_vacant(&self, id: PathId) -> bool {
+        let above = self.theirs(self.entries.parent(id));
         above.is_followed() && above != Theirs::Directory(Standing::Jobs)
     }
 
     fn inspect(&self, transfer: &mut Transfer, cases: &mut [Case]) -> Result<()> {
-        let is_unknown = |case: &&mut Case| self.theirs(&case.key) == Theirs::Unknown && !self.is_vacant(&case.key);
+        let is_unknown = |case: &&mut Case| self.theirs(case.id) == Theirs::Unknown && !self.is_vacant(case.id);
         let cases = Vec::from_iter(cases.iter_mut().filter(is_unknown));
         if cases.is_empty() {
             return Ok(());
         }
         match transfer
             .connection
-            .call(&Request::Inspect(cases.iter().map(|case| case.key.to_vec().into()).collect()))?
+            .call(&Request::Inspect(cases.iter().map(|case| case.path.clone().into()).collect()))?
         {
             Response::Inspected(found) if found.len() == cases.len() => {
                 cases.into_iter().zip(found).for_each(|(case, theirs)| case.theirs = theirs);
@@ -201,12 +200,12 @@ impl Listed {
         };
         let (mut cases, mut leases) = (Vec::from_iter(cases.iter_mut().filter(is_undecided)), None);
         for batch in cases.chunks_mut(crate::transfer::COMPARE_BATCH) {
-            let paths = batch.iter().map(|case| crate::transfer::bytes(&self.root.shown(&case.key))).collect();
+            let paths = batch.iter().map(|case| crate::transfer::bytes(&self.root.shown(&case.path))).collect();
             transfer.connection.begin(&Request::Digests(None, paths))?;
             let digest = |case: &&mut Case| {
                 let (ours, theirs) = case.files()?;
                 leases.get_or_insert_with(Leases::read).check(&ours).ok()?;
-                Digest::of_start(&self.root.folder.file(&case.key, false).ok()?, theirs.size).ok()
+                Digest::of_start(&self.root.folder.file(&case.path, false).ok()?, theirs.size).ok()
             };
             let ours = Vec::from_iter(batch.iter().map(digest));
             let Response::Digests(theirs) = transfer.connection.response()? else {
@@ -219,17 +218,17 @@ impl Listed {
                     .status
                     .iter()
                     .filter(|_| case.has_same_data)
-                    .for_each(|it| self.note_version(&case.key, it));
+                    .for_each(|it| self.note_version(&case.path, it));
             }
         }
         Ok(())
     }
 
     /// The files that the job has written, and that a process of the target writes to.
-    fn find_writers(&self, transfer: &mut Transfer, cases: &[Case]) -> Result<HashMap<Key, Conflict>> {
+    fn find_writers(&self, transfer: &mut Transfer, cases: &[Case]) -> Result<HashMap<PathId, Conflict>> {
         let is_replaced = |case: &&Case| case.is_written() && matches!(self.judge(case), Ok(Theirs::Former { .. }));
-        let files = cases.iter().filter(is_replaced).filter_map(|case| Some((case.theirs.status?, &case.key)));
-        let mut files = HashMap::<_, _>::from_iter(files.map(|(status, key)| ((status.device, status.inode), key)));
+        let files = cases.iter().filter(is_replaced).filter_map(|case| Some((case.theirs.status?, case.id)));
+        let mut files = HashMap::<_, _>::from_iter(files.map(|(status, id)| ((status.device, status.inode), id)));
         let mut found = HashMap::new();
         while !files.is_empty() {
             let Response::User(user) =
@@ -237,8 +236,8 @@ impl Listed {
             else {
                 return Err(StorageError::unexpected());
             };
-            let Some((key, user)) = user.and_then(|user| Some((files.remove(&user.file)?, user))) else { break };
-            found.insert(key.clone(), Conflict::InUse(self.root.shown(key), Some(user)));
+            let Some((id, user)) = user.and_then(|user| Some((files.remove(&user.file)?, user))) else { break };
+            found.insert(id, Conflict::InUse(self.shown(id), Some(user)));
         }
         Ok(found)
     }
@@ -246,14 +245,14 @@ impl Listed {
     /// Whether the target's entry is known to hold nothing of its own.
     fn is_expendable(&self, case: &Case) -> bool {
         case.theirs.mark.as_ref().is_some_and(|mark| mark.yields_to(&self.spec.owner))
-            || case.theirs.status.is_some_and(|theirs| self.versions.contains(&version_of(&case.key, &theirs)))
+            || case.theirs.status.is_some_and(|theirs| self.versions.contains(&version_of(&case.path, &theirs)))
             || case.has_same_version()
     }
 
     fn judge(&self, case: &Case) -> std::result::Result<Theirs, Conflict> {
-        let path = || self.root.shown(&case.key);
+        let path = || self.root.shown(&case.path);
         let verdict = match (case.ours.status, case.theirs.status) {
-            _ if self.is_vacant(&case.key) => Theirs::Absent,
+            _ if self.is_vacant(case.id) => Theirs::Absent,
             (None, None) => return Ok(Theirs::Unknown),
             (Some(_), None) => Theirs::Absent,
             (ours, Some(theirs)) if case.is_written() => self.judge_written(case, ours, theirs)?,
@@ -261,7 +260,7 @@ impl Listed {
             (None, Some(_)) => Theirs::Unknown,
         };
         let is_changed = verdict.is_followed() && !matches!(verdict, Theirs::Directory(_));
-        let barrier = case.theirs.barrier.filter(|_| !self.is_vacant(&case.key));
+        let barrier = case.theirs.barrier.filter(|_| !self.is_vacant(case.id));
         Ok(match barrier {
             Some(_) if !is_changed && verdict.is_followed() => Theirs::Directory(Standing::Targets),
             _ if !is_changed => verdict,
@@ -281,7 +280,7 @@ impl Listed {
         ours: Option<Status>,
         theirs: Status,
     ) -> std::result::Result<Theirs, Conflict> {
-        let (foreign, is_expendable) = (Conflict::ForeignData(self.root.shown(&case.key)), self.is_expendable(case));
+        let (foreign, is_expendable) = (Conflict::ForeignData(self.root.shown(&case.path)), self.is_expendable(case));
         let is_own = case.theirs.mark.as_ref().is_none_or(|mark| mark.owner == self.spec.owner);
         let is_reusable = theirs.kind == FileKind::Regular && theirs.links == 1;
         let former = Theirs::Former { is_reusable, is_marked: case.theirs.mark.is_some() };
@@ -326,16 +325,16 @@ impl Listed {
             }
             // The source has only a copy, and the target has the original.
             (FileKind::Regular, _) if is_stale(&case.ours) => Theirs::Kept,
-            (FileKind::Regular, _) => return Err(Conflict::ForeignData(self.root.shown(&case.key))),
+            (FileKind::Regular, _) => return Err(Conflict::ForeignData(self.root.shown(&case.path))),
             (kind, other) if kind == other && case.ours.link == case.theirs.link => Theirs::Kept,
-            _ => return Err(Conflict::ForeignData(self.root.shown(&case.key))),
+            _ => return Err(Conflict::ForeignData(self.root.shown(&case.path))),
         })
     }
 
     /// Notes the space and the permissions of an entry that the target is to get.
     fn account_for(&mut self, transfer: &mut Transfer, case: &Case) -> Result<()> {
-        let verdict = self.theirs(&case.key);
-        self.equal.extend(case.ours.status.filter(|_| verdict == Theirs::Equal).map(|it| (it.id(), case.key.clone())));
+        let verdict = self.theirs(case.id);
+        self.equal.extend(case.ours.status.filter(|_| verdict == Theirs::Equal).map(|it| (it.id(), case.id)));
         let is_copied = !case.claim.is_empty() && verdict.is_followed();
         let Some(status) = case.ours.status.filter(|it| is_copied && it.kind != FileKind::Symlink) else {
             return Ok(());
@@ -344,58 +343,58 @@ impl Listed {
         if !case.has_same_version() && !matches!(verdict, Theirs::Directory(_)) {
             let reused = case.theirs.status.filter(|_| is_updated).map_or(0, |theirs| theirs.allocated);
             let bytes = (status.allocated / u64::from(status.links.max(1))).saturating_sub(reused);
-            transfer.needs.add_entry(&self.root, parent(&case.key), &case.place.space, bytes, !is_updated);
+            transfer.needs.add_entry(&self.root, parent(&case.path), &case.place.space, bytes, !is_updated);
             transfer.outdated_bytes += status.size.min(status.allocated);
         }
-        let above = parent(&case.key);
+        let above = self.entries.parent(case.id);
         let is_covered = self.theirs(above).is_followed() && !self.entries[above].claim.is_empty();
-        let is_top = !is_covered && self.exposed.insert((above.to_vec(), status.mode & 0o77, status.uid, status.gid));
-        transfer.exposure.add_items(&self.root, true, |_| is_top, [Item { path: case.key.to_vec(), status }])
+        let is_top = !is_covered && self.exposed.insert((above, status.mode & 0o77, status.uid, status.gid));
+        transfer.exposure.add_items(&self.root, true, |_| is_top, [Item { path: case.path.clone(), status }])
     }
 
     /// Adds the entries of the directories whose content is needed, or has changed without claims of its own.
     fn expand(&mut self, transfer: &mut Transfer, cases: &[Case]) -> Result<()> {
         let mut emptied = Vec::new();
         for case in cases {
-            let Case { key, claim, cause, .. } = case;
+            let Case { id, path, claim, cause, .. } = case;
             let directory = case.ours.status.filter(|status| status.kind == FileKind::Directory);
-            let (entry, theirs) = (self.entries[key], self.theirs(key));
+            let (entry, theirs) = (self.entries[*id], self.theirs(*id));
             let is_unchanged = directory.zip(entry.seen).is_some_and(|(now, it)| it.is_settled && it.matches(&now));
             let is_renamed =
                 *cause == Cause::Move || *cause == Cause::Claim && claim.contains(Claim::RENAMED) && !is_unchanged;
             let is_removed = directory.is_none() && matches!(theirs, Theirs::Directory(Standing::Jobs | Standing::New));
             if is_renamed || is_removed {
-                let (start, end) = ([key, &b"/"[..]].concat(), [key, &b"0"[..]].concat());
-                let known = self.entries.range::<[u8], _>((Bound::Included(&start[..]), Bound::Excluded(&end[..])));
-                let children = Vec::from_iter(known.map(|(it, _)| it.clone()).filter(|it| parent(it) == &key[..]));
+                let children = Vec::from_iter(self.entries.children(*id));
                 // An entry of the target's own may stay, unless a file takes the directory's place or the job has removed that.
                 let must_go = directory.is_none() && (case.ours.status.is_some() || claim.contains(Claim::REMOVED));
                 let inherited = if must_go { Claim::WRITTEN | Claim::REMOVED } else { Claim::WRITTEN };
-                children.iter().for_each(|child| drop(self.add(child, inherited, Cause::Move)));
+                children.into_iter().for_each(|child| self.add(child, inherited, Cause::Move));
                 if matches!(theirs, Theirs::Directory(Standing::Jobs | Standing::Targets)) {
-                    emptied.push((key, inherited));
+                    emptied.push((path, inherited));
                 }
             }
-            let is_repository = REPOSITORIES.contains(&last_name(key)) && !theirs.is_followed();
+            let is_repository = REPOSITORIES.contains(&last_name(path)) && !theirs.is_followed();
             let is_needed = claim.contains(Claim::CONTENTS) && entry.seen.is_none() && !is_repository;
             let Some(status) = directory.filter(|_| is_renamed || is_needed) else { continue };
             let is_settled = status.is_settled(Time::now());
-            self.entry(key).seen = Some(Seen::of(&status, is_settled));
+            self.entries[*id].seen = Some(Seen::of(&status, is_settled));
             let inherited = *claim & Claim::CONTENTS | if is_renamed { Claim::WRITTEN } else { Claim::empty() };
             let cause = if is_renamed { Cause::Move } else { Cause::Claim };
-            self.children(key)?.iter().for_each(|child| drop(self.add(child, inherited, cause)));
+            for child in self.children(path)? {
+                self.add_path(&child, inherited, cause);
+            }
         }
         if emptied.is_empty() {
             return Ok(());
         }
-        let request = Request::Names(emptied.iter().map(|(key, _)| key.to_vec().into()).collect());
+        let request = Request::Names(emptied.iter().map(|(directory, _)| (*directory).clone().into()).collect());
         let Response::Names(names) = transfer.connection.call(&request)? else {
             return Err(StorageError::unexpected());
         };
-        for ((key, claim), names) in emptied.into_iter().zip(names) {
-            for path in names.iter().map(|name| join(key, name)) {
-                if !self.entries.contains_key(&path[..]) && !self.is_excluded(&self.root.shown(&path)) {
-                    self.add(&path, claim, Cause::Move);
+        for ((directory, claim), names) in emptied.into_iter().zip(names) {
+            for path in names.iter().map(|name| join(directory, name)) {
+                if self.entries.find(&path).is_none() && !self.is_excluded(&self.root.shown(&path)) {
+                    self.add_path(&path, claim, Cause::Move);
                 }
             }
         }
@@ -415,11 +414,12 @@ impl Listed {
         Ok(paths.filter(|path| !is_staged(path) && !self.is_excluded(&self.root.shown(path))).collect())
     }
 
-    fn add_renamed_versions(&mut self, top: &Key) -> Result<()> {
-        let (seen, mut waiting, mut visited) = (self.entries[top].seen, vec![top.to_vec()], HashSet::new());
+    fn add_renamed_versions(&mut self, id: PathId) -> Result<()> {
+        let (top, seen) = (self.entries.path(id), self.entries[id].seen);
+        let (mut waiting, mut visited) = (vec![top.clone()], HashSet::new());
         while let Some(path) = waiting.pop() {
             let Some(status) = self.root.status(&path)? else { continue };
-            if path[..] == top[..] && seen.is_some_and(|seen| seen.is_settled && seen.matches(&status)) {
+            if path == top && seen.is_some_and(|seen| seen.is_settled && seen.matches(&status)) {
                 break;
             }
             self.note_version(&path, &status);

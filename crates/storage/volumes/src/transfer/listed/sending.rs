@@ -1,4 +1,4 @@
-//! The source's side of a round of listed files: first the removals, deepest first, and then the entries in their order.
+//! The source's side of a round of listed files: first the removals, deepest first, and then the entries, each after its directory.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -8,7 +8,8 @@ use std::path::Path;
 use file_record::Page;
 use rustix::fs::OFlags;
 
-use super::{Cause, Claim, Entry, Identity, Key, Listed, Purpose, Seen, Standing, Theirs, file_mark};
+use super::paths::PathId;
+use super::{Cause, Claim, Entry, Identity, Listed, Purpose, Seen, Standing, Theirs, file_mark};
 use crate::copies::mark::CopyState;
 use crate::error::{At, Result, StorageError, busy, is_gone};
 use crate::files::content::{self, BlockSize, Blocks, Digest};
@@ -17,7 +18,7 @@ use crate::files::metadata::{Handle, Metadata};
 use crate::files::ranges::WHOLE;
 use crate::files::scan::Item;
 use crate::files::status::{Class, FileKind, Status, Time};
-use crate::files::tree::{parent, proc_path};
+use crate::files::tree::proc_path;
 use crate::tracking::Tracker;
 use crate::transfer::connection::Connection;
 use crate::transfer::protocol::{Change, LinkTo, Request, Response, Summary};
@@ -41,7 +42,7 @@ struct Pass<'a> {
     /// The files that have lost their last name in this round, and get another.
     stashed: HashMap<Identity, u64>,
     /// The directories whose metadata follows their entries.
-    touched: BTreeSet<Key>,
+    touched: BTreeSet<PathId>,
     /// The state with which the target marks files.
     marking: Option<CopyState>,
     /// The marked files that are reused, which need new marks.
@@ -51,7 +52,7 @@ struct Pass<'a> {
 impl Listed {
     /// Whether a round may send anything.
     pub fn is_due(&self, is_last: bool) -> bool {
-        let has_open = !self.unnamed_writes.is_empty() || self.open.iter().any(|it| self.theirs(it).is_followed());
+        let has_open = !self.unnamed_writes.is_empty() || self.open.iter().any(|it| self.theirs(*it).is_followed());
         self.has_unsent() || has_open && !(is_last && self.is_complete)
     }
 
@@ -66,7 +67,8 @@ impl Listed {
         self.add_open_files(is_last, spare)?;
         let unsent = Vec::from_iter(std::mem::take(&mut self.unsent));
         let block_size = *self.block_size.get_or_insert_with(|| {
-            let sizes = unsent.iter().filter_map(|(key, _)| Some(self.root.status(key).ok()??.allocated));
+            let sizes =
+                unsent.iter().filter_map(|(id, _)| Some(self.root.status(&self.entries.path(*id)).ok()??.allocated));
             BlockSize::for_tree(sizes.sum())
         });
         connection.queue(&Request::SelectList(self.spec.owner.clone(), block_size))?;
@@ -92,29 +94,29 @@ impl Listed {
             marking: None,
             reused: HashSet::new(),
         };
-        let is_renamed = |(key, ours): &(Key, Option<Identity>)| {
+        let is_renamed = |&(id, ours): &(PathId, Option<Identity>)| {
             // A file whose hashes aren't kept is small, and is sent again.
-            ours.filter(|ours| self.theirs(key) != Theirs::Sent(*ours) && self.summaries.contains_key(ours))
+            ours.filter(|ours| self.theirs(id) != Theirs::Sent(*ours) && self.summaries.contains_key(ours))
         };
         let renamed = HashSet::from_iter(unsent.iter().filter_map(is_renamed));
-        unsent.iter().rev().try_for_each(|(key, ours)| self.clear(&mut pass, key, *ours, &renamed))?;
+        unsent.iter().rev().try_for_each(|&(id, ours)| self.clear(&mut pass, id, ours, &renamed))?;
         for batch in unsent.chunks(BATCH) {
-            let present = Vec::from_iter(batch.iter().filter_map(|(key, ours)| Some((key, (*ours)?))));
+            let present = Vec::from_iter(batch.iter().filter_map(|&(id, ours)| Some((id, ours?))));
             self.fetch_hashes(&mut pass, &present)?;
-            for (key, ours) in present {
-                let sent = self.send(&mut pass, key, ours);
-                self.unless_gone(&pass, key, sent)?;
+            for (id, ours) in present {
+                let sent = self.send(&mut pass, id, ours);
+                self.unless_gone(&pass, id, sent)?;
             }
         }
-        for key in std::mem::take(&mut pass.touched).iter().rev() {
-            if matches!(self.theirs(key), Theirs::Directory(Standing::Jobs | Standing::New)) {
-                let sent = self.send_metadata(&mut pass, key, Class::Directory);
-                self.unless_gone(&pass, key, sent)?;
+        for id in std::mem::take(&mut pass.touched).into_iter().rev() {
+            if matches!(self.theirs(id), Theirs::Directory(Standing::Jobs | Standing::New)) {
+                let sent = self.send_metadata(&mut pass, id, Class::Directory);
+                self.unless_gone(&pass, id, sent)?;
             }
         }
         let is_growing =
             |entry: &Entry| entry.seen.is_some_and(|seen| !seen.is_settled) && matches!(entry.theirs, Theirs::Sent(_));
-        self.open.retain(|key| self.entries[key].claim.contains(Claim::HELD) || is_growing(&self.entries[key]));
+        self.open.retain(|&id| self.entries[id].claim.contains(Claim::HELD) || is_growing(&self.entries[id]));
         self.is_complete = is_last;
         Ok(())
     }
@@ -122,14 +124,14 @@ impl Listed {
     /// Marks the files that the job has written as stale copies, because it has left.
     pub fn leave(&self) {
         let written = self.entries.iter().filter(|(_, entry)| self.state_on_target(entry.claim) == CopyState::Complete);
-        for (key, entry) in written {
+        for (id, entry) in written {
             let Theirs::Sent(identity @ Identity { class: Class::Regular, .. }) = entry.theirs else { continue };
             let mark = |(file, status): (File, Status)| match entry.seen.is_some_and(|seen| seen.matches(&status)) {
                 true => file_mark::set(&file, &self.spec.owner, CopyState::Stale),
                 false => Ok(()),
             };
-            if let Err(error) = self.open_entry(key, identity, OFlags::RDONLY).and_then(mark) {
-                tracing::debug!(path = ?self.root.shown(key), %error, "can't mark a file as stale");
+            if let Err(error) = self.open_entry(id, identity, OFlags::RDONLY).and_then(mark) {
+                tracing::debug!(path = ?self.shown(id), %error, "can't mark a file as stale");
             }
         }
     }
@@ -141,24 +143,25 @@ impl Listed {
 
     fn add_open_files(&mut self, is_last: bool, spare: Option<&Path>) -> Result<()> {
         let mut large = Vec::new();
-        for key in self.open.iter().filter(|_| !(is_last && self.is_complete)) {
-            let Some(status) = self.root.status(key)?.filter(|_| self.theirs(key).is_followed()) else { continue };
-            if self.theirs(key) == Theirs::Sent(Identity::of(&status)) {
-                self.unsent.entry(key.clone()).or_insert(Some(Identity::of(&status)));
+        for &id in self.open.iter().filter(|_| !(is_last && self.is_complete)) {
+            let Some(status) = self.status(id)?.filter(|_| self.theirs(id).is_followed()) else { continue };
+            if self.theirs(id) == Theirs::Sent(Identity::of(&status)) {
+                self.unsent.entry(id).or_insert(Some(Identity::of(&status)));
             }
-            self.unnamed_writes.extend(self.entries[key].claim.contains(Claim::HELD).then(|| status.id()));
-            large.extend((status.size >= TRACKED_BYTES).then_some(key));
+            self.unnamed_writes.extend(self.entries[id].claim.contains(Claim::HELD).then(|| status.id()));
+            large.extend((status.size >= TRACKED_BYTES).then_some(id));
         }
         for file in self.unnamed_writes.iter().filter(|_| !(is_last && self.is_complete)) {
-            for (identity, name) in Vec::from_iter(self.names_of(*file).cloned()) {
-                if self.root.status(&name)?.is_some_and(|status| Identity::of(&status) == identity) {
+            for (identity, name) in Vec::from_iter(self.names_of(*file)) {
+                if self.status(name)?.is_some_and(|status| Identity::of(&status) == identity) {
                     self.unsent.entry(name).or_insert(Some(identity));
                 }
             }
         }
-        if let Some((key, spare)) = large.first().zip(spare).filter(|_| self.tracker.is_none() && !is_last) {
-            let directory = self.root.status(parent(key))?.map(|status| Status { is_mount_root: true, ..status });
-            let items = Vec::from_iter(directory.map(|status| Item { path: parent(key).to_vec(), status }));
+        if let Some((id, spare)) = large.first().zip(spare).filter(|_| self.tracker.is_none() && !is_last) {
+            let path = self.entries.path(self.entries.parent(*id));
+            let directory = self.root.status(&path)?.map(|status| Status { is_mount_root: true, ..status });
+            let items = Vec::from_iter(directory.map(|status| Item { path, status }));
             let started = Tracker::start(&self.root, &items, spare);
             let log = |error| tracing::info!(%error, "can't track changes; each round reads the job's open files");
             self.tracker = Some(started.map_err(log).ok());
@@ -171,7 +174,7 @@ impl Listed {
         Ok(())
     }
 
-    fn name_of(&self, file: Identity) -> Option<&Key> {
+    fn name_of(&self, file: Identity) -> Option<PathId> {
         self.names_of(file.id).find(|(it, _)| *it == file).map(|(_, name)| name)
     }
 
@@ -179,11 +182,11 @@ impl Listed {
     fn clear(
         &mut self,
         pass: &mut Pass<'_>,
-        key: &Key,
+        id: PathId,
         ours: Option<Identity>,
         renamed: &HashSet<Identity>,
     ) -> Result<()> {
-        match (self.theirs(key), ours) {
+        match (self.theirs(id), ours) {
             (
                 Theirs::Unknown | Theirs::Kept | Theirs::Equal | Theirs::Absent | Theirs::Directory(Standing::Targets),
                 _,
@@ -196,14 +199,14 @@ impl Listed {
                 if self.name_of(ours).is_none() && !renamed.contains(&ours) =>
             {
                 pass.reused.extend(is_marked.then_some(ours));
-                self.set_sent(key, ours);
+                self.set_sent(id, ours);
                 return Ok(());
             }
             (Theirs::Sent(theirs), _) => {
-                if self.names.remove(&(theirs, key.clone())) && self.name_of(theirs).is_none() {
+                if self.names.remove(&(theirs.id.inode, id)) && self.name_of(theirs).is_none() {
                     if renamed.contains(&theirs) {
                         let slot = pass.stashed.len() as u64;
-                        pass.connection.change(Change::Stash { path: key.to_vec().into(), slot })?;
+                        pass.connection.change(Change::Stash { path: self.entries.path(id).into(), slot })?;
                         pass.stashed.insert(theirs, slot);
                     } else {
                         self.summaries.remove(&theirs);
@@ -213,28 +216,24 @@ impl Listed {
             }
             (Theirs::Former { .. } | Theirs::Directory(_), _) => {}
         }
-        (self.entry(key).theirs, self.entry(key).seen) = (Theirs::Absent, None);
-        self.touch_parent(pass, key);
-        pass.connection.change(Change::Remove { path: key.to_vec().into() })
+        (self.entries[id].theirs, self.entries[id].seen) = (Theirs::Absent, None);
+        pass.touched.insert(self.entries.parent(id));
+        pass.connection.change(Change::Remove { path: self.entries.path(id).into() })
     }
 
-    fn set_sent(&mut self, key: &Key, ours: Identity) {
-        (self.entry(key).theirs, self.entry(key).seen) = (Theirs::Sent(ours), None);
-        self.names.insert((ours, key.clone()));
-    }
-
-    fn touch_parent(&self, pass: &mut Pass<'_>, key: &[u8]) {
-        pass.touched.extend(self.entries.get_key_value(parent(key)).map(|(key, _)| key.clone()));
+    fn set_sent(&mut self, id: PathId, ours: Identity) {
+        (self.entries[id].theirs, self.entries[id].seen) = (Theirs::Sent(ours), None);
+        self.names.insert((ours.id.inode, id));
     }
 
     /// Gets the hashes of the target's copies, where they aren't kept. A file that gets another name needs none yet.
-    fn fetch_hashes(&mut self, pass: &mut Pass<'_>, batch: &[(&Key, Identity)]) -> Result<()> {
+    fn fetch_hashes(&mut self, pass: &mut Pass<'_>, batch: &[(PathId, Identity)]) -> Result<()> {
         let mut wanted = HashMap::new();
-        for (key, ours) in
+        for &(id, ours) in
             batch.iter().filter(|(_, ours)| ours.class == Class::Regular && !self.summaries.contains_key(ours))
         {
-            if let Some(name) = self.name_of(*ours).filter(|_| !self.is_unchanged(key, *ours)) {
-                wanted.insert(*ours, name.to_vec().into());
+            if let Some(name) = self.name_of(ours).filter(|_| !self.is_unchanged(id, ours)) {
+                wanted.insert(ours, self.entries.path(name).into());
             }
         }
         if wanted.is_empty() {
@@ -251,70 +250,68 @@ impl Listed {
         Ok(())
     }
 
-    fn is_unchanged(&self, key: &[u8], ours: Identity) -> bool {
-        let entry = self.entries[key];
+    fn is_unchanged(&self, id: PathId, ours: Identity) -> bool {
+        let entry = self.entries[id];
         let seen = entry.seen.filter(|seen| seen.is_settled && entry.theirs == Theirs::Sent(ours));
-        seen.is_some_and(|seen| self.root.status(key).is_ok_and(|now| now.is_some_and(|now| seen.matches(&now))))
+        seen.is_some_and(|seen| self.status(id).is_ok_and(|now| now.is_some_and(|now| seen.matches(&now))))
     }
 
-    fn send(&mut self, pass: &mut Pass<'_>, key: &Key, ours: Identity) -> Result<()> {
-        let is_absent = self.theirs(key) == Theirs::Absent;
+    fn send(&mut self, pass: &mut Pass<'_>, id: PathId, ours: Identity) -> Result<()> {
+        let is_absent = self.theirs(id) == Theirs::Absent;
         if is_absent {
-            self.create_parents(pass, key)?;
-            self.touch_parent(pass, key);
+            self.create_parents(pass, id)?;
+            pass.touched.insert(self.entries.parent(id));
         }
         match ours.class {
-            Class::Regular if self.is_unchanged(key, ours) => Ok(()),
-            Class::Regular => self.send_file(pass, key, ours),
-            _ if is_absent => self.create(pass, key, ours),
+            Class::Regular if self.is_unchanged(id, ours) => Ok(()),
+            Class::Regular => self.send_file(pass, id, ours),
+            _ if is_absent => self.create(pass, id, ours),
             Class::Directory => {
-                pass.touched.insert(key.clone());
+                pass.touched.insert(id);
                 // Its permissions protect the entries that follow.
-                self.send_metadata(pass, key, ours.class)
+                self.send_metadata(pass, id, ours.class)
             }
-            Class::Other => self.send_metadata(pass, key, ours.class),
+            Class::Other => self.send_metadata(pass, id, ours.class),
         }
     }
 
-    fn create_parents(&mut self, pass: &mut Pass<'_>, key: &[u8]) -> Result<()> {
-        let above = std::iter::successors(Some(parent(key)), |path| Some(parent(path)));
-        let missing = Vec::from_iter(above.take_while(|path| !matches!(self.theirs(path), Theirs::Directory(_))));
-        for path in missing.into_iter().rev() {
-            let ours = self.root.status(path)?.map(|status| Identity::of(&status));
-            match ours.filter(|ours| ours.class == Class::Directory && self.theirs(path) == Theirs::Absent) {
-                Some(ours) => self.create(pass, &path.into(), ours)?,
+    fn create_parents(&mut self, pass: &mut Pass<'_>, id: PathId) -> Result<()> {
+        let above = self.entries.ancestors(id).skip(1);
+        let missing = Vec::from_iter(above.take_while(|id| !matches!(self.theirs(*id), Theirs::Directory(_))));
+        for id in missing.into_iter().rev() {
+            let ours = self.status(id)?.map(|status| Identity::of(&status));
+            match ours.filter(|ours| ours.class == Class::Directory && self.theirs(id) == Theirs::Absent) {
+                Some(ours) => self.create(pass, id, ours)?,
                 // The job has just replaced it.
-                None => return Err(rustix::io::Errno::NOENT).at(|| self.root.shown(path)),
+                None => return Err(rustix::io::Errno::NOENT).at(|| self.shown(id)),
             }
         }
         Ok(())
     }
 
     /// Creates anything but a regular file.
-    fn create(&mut self, pass: &mut Pass<'_>, key: &Key, ours: Identity) -> Result<()> {
-        let (pinned, status) = self.open_entry(key, ours, OFlags::PATH).at(|| self.root.shown(key))?;
+    fn create(&mut self, pass: &mut Pass<'_>, id: PathId, ours: Identity) -> Result<()> {
+        let (pinned, status) = self.open_entry(id, ours, OFlags::PATH).at(|| self.shown(id))?;
         let symlink = match status.kind {
-            FileKind::Symlink => {
-                rustix::fs::readlinkat(pinned, c"", Vec::new()).at(|| self.root.shown(key))?.into_bytes()
-            }
+            FileKind::Symlink => rustix::fs::readlinkat(pinned, c"", Vec::new()).at(|| self.shown(id))?.into_bytes(),
             _ => Vec::new(),
         };
-        let (path, symlink) = (key.to_vec().into(), symlink.into());
+        let (path, symlink) = (self.entries.path(id).into(), symlink.into());
         pass.connection.change(match self.name_of(ours) {
-            Some(name) => Change::Link { path, to: LinkTo::Path(name.to_vec().into()) },
+            Some(name) => Change::Link { path, to: LinkTo::Path(self.entries.path(name).into()) },
             None => Change::Create { path, kind: status.kind, inode: status.inode, symlink },
         })?;
         match ours.class {
-            Class::Directory => self.entry(key).theirs = Theirs::Directory(Standing::New),
-            _ => self.set_sent(key, ours),
+            Class::Directory => self.entries[id].theirs = Theirs::Directory(Standing::New),
+            _ => self.set_sent(id, ours),
         }
         // Another job may use a directory before its entries are complete.
-        self.send_metadata(pass, key, ours.class)
+        self.send_metadata(pass, id, ours.class)
     }
 
-    fn send_metadata(&self, pass: &mut Pass<'_>, key: &[u8], class: Class) -> Result<()> {
+    fn send_metadata(&self, pass: &mut Pass<'_>, id: PathId, class: Class) -> Result<()> {
         let read = || {
-            let pinned = File::from(self.root.folder.open_beneath(key, OFlags::PATH, 0)?);
+            let pinned = File::from(self.root.folder.open_beneath(&self.entries.path(id), OFlags::PATH, 0)?);
             let status = Status::of(&pinned)?;
             let metadata = Metadata::read(&Handle::Path(proc_path(&pinned)), &status)?;
             match status.class() {
@@ -323,26 +320,26 @@ impl Listed {
                 _ => Ok::<_, io::Error>((status.kind, metadata)),
             }
         };
-        let (kind, metadata) = read().at(|| self.root.shown(key))?;
-        pass.connection.change(Change::SetMetadata { path: key.to_vec().into(), kind, metadata })
+        let (kind, metadata) = read().at(|| self.shown(id))?;
+        pass.connection.change(Change::SetMetadata { path: self.entries.path(id).into(), kind, metadata })
     }
 
-    fn send_file(&mut self, pass: &mut Pass<'_>, key: &Key, ours: Identity) -> Result<()> {
+    fn send_file(&mut self, pass: &mut Pass<'_>, id: PathId, ours: Identity) -> Result<()> {
         let (now, shown, is_open) =
-            (Time::now(), self.root.shown(key), self.open.contains(key) || self.unnamed_writes.contains(&ours.id));
+            (Time::now(), self.shown(id), self.open.contains(&id) || self.unnamed_writes.contains(&ours.id));
         pass.connection.pace(0)?;
-        let (_, status) = self.open_entry(key, ours, OFlags::PATH).at(|| shown.clone())?;
+        let (_, status) = self.open_entry(id, ours, OFlags::PATH).at(|| shown.clone())?;
         let is_tracked = self.tracked.contains(&ours.id);
         let may_be_leased = |tracker: &Tracker| !is_tracked || tracker.may_be_leased(&status);
         if (is_open || !pass.is_last) && self.tracker.iter().flatten().all(may_be_leased) {
             pass.leases.get_or_insert_with(Leases::read).check(&status).at(|| shown.clone())?;
         }
-        let (file, mut status) = self.open_entry(key, ours, OFlags::RDONLY | OFlags::NOATIME).at(|| shown.clone())?;
-        let state = self.state_on_target(self.entries[key].claim);
+        let (file, mut status) = self.open_entry(id, ours, OFlags::RDONLY | OFlags::NOATIME).at(|| shown.clone())?;
+        let state = self.state_on_target(self.entries[id].claim);
         if pass.marking.replace(state) != Some(state) {
             pass.connection.change(Change::Marking(state))?;
         }
-        let mut before = self.place_file(pass, key, ours)?;
+        let mut before = self.place_file(pass, id, ours)?;
         if pass.reused.remove(&ours) {
             before.metadata = Some(Digest::of(&[]));
         }
@@ -371,14 +368,14 @@ impl Listed {
         let changed = tracker.as_mut().and_then(|tracker| tracker.ranges(&file, &status));
         // The `ctime` may stem from a write whose range is not yet pending.
         is_settled &= changed.is_none() && !(is_open && pass.is_last);
-        let source =
-            delta::Source { root: &self.root, path: key, file: &file, status: &status, changed, has_flags: true };
+        let path = &self.entries.path(id);
+        let source = delta::Source { root: &self.root, path, file: &file, status: &status, changed, has_flags: true };
         let summary = delta::send(&source, before, &mut pass.blocks, pass.connection, pass.round)?;
         if let Some(tracker) = tracker.filter(|_| is_open && !pass.is_last) {
             tracker.clear(ours.id);
             self.tracked.insert(ours.id);
         }
-        self.entry(key).seen = Some(Seen::of(&status, is_settled));
+        self.entries[id].seen = Some(Seen::of(&status, is_settled));
         if is_open || !status.is_settled(now) || status.size >= LARGE_BYTES || status.links > 1 {
             self.summaries.insert(ours, summary);
         }
@@ -386,35 +383,35 @@ impl Listed {
     }
 
     /// Gives the target's copy of a file this name, if it has one. Returns the state of that copy, or the default.
-    fn place_file(&mut self, pass: &mut Pass<'_>, key: &Key, ours: Identity) -> Result<Summary> {
-        if self.theirs(key) == Theirs::Absent {
-            let named = self.name_of(ours).map(|name| LinkTo::Path(name.to_vec().into()));
+    fn place_file(&mut self, pass: &mut Pass<'_>, id: PathId, ours: Identity) -> Result<Summary> {
+        if self.theirs(id) == Theirs::Absent {
+            let named = self.name_of(ours).map(|name| LinkTo::Path(self.entries.path(name).into()));
             let link = named.or_else(|| pass.stashed.get(&ours).map(|slot| LinkTo::Stashed(*slot)));
-            self.set_sent(key, ours);
+            self.set_sent(id, ours);
             let Some(to) = link else { return Ok(Summary::default()) };
-            pass.connection.change(Change::Link { path: key.to_vec().into(), to })?;
+            pass.connection.change(Change::Link { path: self.entries.path(id).into(), to })?;
         }
         // The file may have changed since the hashes of the others were fetched.
-        self.entry(key).seen = None;
-        self.fetch_hashes(pass, &[(key, ours)])?;
+        self.entries[id].seen = None;
+        self.fetch_hashes(pass, &[(id, ours)])?;
         self.summaries.remove(&ours).ok_or_else(StorageError::unexpected)
     }
 
     /// Fails with `ENOENT` if the path now has another entry.
-    fn open_entry(&self, key: &[u8], identity: Identity, flags: OFlags) -> io::Result<(File, Status)> {
-        let file = File::from(self.root.folder.open_beneath(key, flags, 0)?);
+    fn open_entry(&self, id: PathId, identity: Identity, flags: OFlags) -> io::Result<(File, Status)> {
+        let file = File::from(self.root.folder.open_beneath(&self.entries.path(id), flags, 0)?);
         let status = Status::of(&file)?;
         if Identity::of(&status) == identity { Ok((file, status)) } else { Err(rustix::io::Errno::NOENT.into()) }
     }
 
     /// Leaves an entry that has changed since it was planned to the next round. In the last round this is an error.
-    fn unless_gone(&mut self, pass: &Pass<'_>, key: &[u8], sent: Result<()>) -> Result<()> {
+    fn unless_gone(&mut self, pass: &Pass<'_>, id: PathId, sent: Result<()>) -> Result<()> {
         match sent {
             Err(StorageError::File { source, .. }) if is_gone(&source) && pass.is_last => {
-                Err(busy("a process outside the job is changing it")).at(|| self.root.shown(key))
+                Err(busy("a process outside the job is changing it")).at(|| self.shown(id))
             }
             Err(StorageError::File { source, .. }) if is_gone(&source) => {
-                self.add(key, Claim::empty(), Cause::Claim);
+                self.add(id, Claim::empty(), Cause::Claim);
                 Ok(())
             }
             sent => sent,
