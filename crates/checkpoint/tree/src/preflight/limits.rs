@@ -1,14 +1,16 @@
-//! Checks that the target can grant the resource limits that a job relies on.
+//! Checks that the target can grant the resource limits that a job relies on, and the mounts that it needs.
 //!
 //! Without `CAP_SYS_RESOURCE`, a node can't exceed its own hard limits. A program may raise its soft limit at any time, so a
 //! higher hard limit prevents the migration too.
 
 use checkpoint_model::job::TrackedProcess;
 use checkpoint_sandbox::view::SandboxView;
+use checkpoint_sandbox::view::ledger::AccountFile;
 use sys::Pid;
 use sys::proc::{Proc, Task};
 
 use crate::preflight::mismatch::Mismatch;
+use crate::preflight::offer::ProcessSummary;
 
 /// By resource. The kernel derives the two without a name from a machine's memory, so they differ between any two nodes.
 #[rustfmt::skip]
@@ -42,4 +44,30 @@ pub(crate) fn mismatches(needed: &[u64], ancestor: Pid) -> Vec<Mismatch> {
     };
     let limits = proc.limits(ancestor.as_raw().cast_unsigned()).unwrap_or_default();
     NAMES.into_iter().zip(needed).zip(limits).filter_map(exceeded).collect()
+}
+
+/// Whether the covers of these processes' files in `/proc` would overfill a mount namespace like that of `ancestor`.
+pub(crate) fn mount_mismatch(processes: &[ProcessSummary], ancestor: Pid) -> Option<Mismatch> {
+    let allowed = std::fs::read_to_string("/proc/sys/fs/mount-max").ok()?.trim().parse().ok()?;
+    let present = std::fs::read(format!("/proc/{ancestor}/mountinfo")).ok()?.split(|byte| *byte == b'\n').count();
+    let directories: u64 = processes.iter().map(|process| 1 + u64::from(process.threads)).sum();
+    let needed = present as u64 + directories * AccountFile::ALL.len() as u64;
+    (needed > allowed).then_some(Mismatch::MountLimit { needed, allowed })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_many_threads_for_the_mount_limit_are_refused() {
+        let with_threads = |threads| {
+            let job =
+                ProcessSummary { process: 2, parent: 1, session: 2, name: "java".into(), threads, memory_bytes: 0 };
+            mount_mismatch(&[job], Pid::this())
+        };
+        let Some(Mismatch::MountLimit { allowed, .. }) = with_threads(u32::MAX) else { panic!("it is accepted") };
+        assert!(with_threads((allowed / 4).try_into().unwrap()).is_some());
+        assert_eq!(with_threads((allowed / 8).try_into().unwrap()), None);
+    }
 }

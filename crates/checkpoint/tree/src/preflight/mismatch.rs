@@ -47,6 +47,13 @@ pub enum Mismatch {
     },
     /// The target can't keep the start times of the job's processes.
     Fuse,
+    /// The target allows too few mounts for those start times.
+    MountLimit {
+        /// The mounts in the job's namespace.
+        needed: u64,
+        /// The target's `fs.mount-max`.
+        allowed: u64,
+    },
     /// The target's kernel can't create a POSIX timer with the highest ID that the job uses.
     TimerId {
         /// The highest ID in the job.
@@ -132,6 +139,7 @@ impl Mismatch {
             Mismatch::PageSize { .. } => "page_size",
             Mismatch::Vdso { .. } => "vdso",
             Mismatch::Fuse => "fuse",
+            Mismatch::MountLimit { .. } => "mount_limit",
             Mismatch::TimerId { .. } => "timer_id",
             Mismatch::ResourceLimit { .. } => "resource_limit",
             Mismatch::MissingProgram { .. } => "missing_program",
@@ -160,6 +168,9 @@ impl Mismatch {
             Mismatch::PageSize { .. } => return None,
             Mismatch::Vdso { .. } => "upgrade migd on the source and restart the job, or boot the same kernel on both nodes".into(),
             Mismatch::Fuse => "load the module on the target: modprobe fuse".into(),
+            Mismatch::MountLimit { needed, .. } => {
+                format!("raise the limit on the target: sysctl fs.mount-max={}", needed.saturating_mul(2))
+            }
             Mismatch::TimerId { .. } => "boot Linux 6.15 or later on the target".into(),
             Mismatch::ResourceLimit { name, .. } => {
                 format!("raise Limit{name}= in the unit of the target's daemon, or give it CAP_SYS_RESOURCE")
@@ -208,6 +219,9 @@ impl fmt::Display for Mismatch {
                 write!(f, "kernel {target_kernel} has a different vdso from the job's kernel {source_kernel}")
             }
             Mismatch::Fuse => f.write_str("/dev/fuse is missing, so the job's processes would get other start times"),
+            Mismatch::MountLimit { needed, allowed } => {
+                write!(f, "the start times of the job's threads need {needed} mounts, but fs.mount-max is {allowed}")
+            }
             Mismatch::TimerId { id, kernel } => {
                 write!(f, "kernel {kernel} can't recreate the job's POSIX timer with ID {id}")
             }
