@@ -3,7 +3,7 @@
 Usage: tcp_cases.py ENGINE ADDRESS ADDRESS6. Each case runs over IPv4, IPv6, IPv4 on an IPv6 socket, and the job's loopback.
 `job` and `peer` execute code at the two ends. `l` is the case's listener there, and `s` its connection. A case yields for the migrations.
 """
-import itertools, json, socket, sys, time
+import itertools, json, platform, socket, sys, time
 
 PRELUDE = '''
 import ctypes, errno, fcntl, random, select, struct, threading, time
@@ -37,7 +37,7 @@ def attach(s, *code):
     buffer = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *line) for line in code))
     s.setsockopt(SOL_SOCKET, 26, struct.pack("HP", len(code), ctypes.addressof(buffer)))
 def deafen(s): attach(s, (6, 0, 0, 0))
-def only_syns(s): attach(s, (0x30, 0, 0, 13), (0x45, 0, 1, 2), (6, 0, 0, 65535), (6, 0, 0, 0))
+def only_syns_and_resets(s): attach(s, (0x30, 0, 0, 13), (0x45, 0, 1, 6), (6, 0, 0, 65535), (6, 0, 0, 0))
 def hear(s): s.setsockopt(SOL_SOCKET, 27, 0)
 def reset(s): s.setsockopt(SOL_SOCKET, SO_LINGER, struct.pack("ii", 1, 0)), s.close()
 def connect(to):
@@ -113,16 +113,17 @@ def syn_queue_with_connected_peer(job, peer):
 
 def syn_cookies(job, peer):
     # Both engines keep no state for a cookie whose ACK they ignore. The later handshakes stand for a flood.
-    job("l.listen(1);" + ("only_syns(l)" if ENGINE == "kernel" else "l.setsockopt(SOL_TCP, TCP_DEFER_ACCEPT, 100)"))
+    job("l.listen(1);" + ("only_syns_and_resets(l)" if ENGINE == "kernel" else "l.setsockopt(SOL_TCP, TCP_DEFER_ACCEPT, 100)"))
     peer("all = [connect(to) for _ in range(4)]\nfor _ in range(3000): reset(connect(to))")
     job("l.listen(8);" + "hear(l)" * (ENGINE == "kernel"))
     yield
     peer("for s in all: s.send(b'x')")
     job("all = {address[1]: s for s, address in (l.accept() for _ in range(4))}; assert {s.recv(1) for s in all.values()} == {b'x'}")
     job(f"s = all[{peer('result = s.getsockname()[1]')}]; assert s.getsockopt(SOL_TCP, TCP_MAXSEG) > 1300")
-    # Each end knows the other's window scale.
+    # Each end knows the other's window scale. Before Linux 6.9, the job's own is translated.
     scales = [end("result = divmod(s.getsockopt(SOL_TCP, TCP_INFO, 7)[6], 16)") for end in (job, peer)]
-    assert scales[0] == scales[1][::-1] != (0, 0), scales
+    is_translated = [int(part) for part in platform.release().split(".")[:2]] < [6, 9]
+    assert scales[0][1] == scales[1][0] != 0 and (scales[0][0] == scales[1][1] or is_translated), scales
     exchange(job, peer)
 
 

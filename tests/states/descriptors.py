@@ -361,6 +361,42 @@ def userfaultfd():
     print("on")
 
 
+def poll_with_aio(context, file, events, tag):
+    """Submits IOCB_CMD_POLL."""
+    request = ctypes.create_string_buffer(struct.pack("QQHhIQ32x", tag, 0, 5, 0, file, events))
+    return call(209, context, 1, ctypes.byref(ctypes.pointer(request)))
+
+
+def aio_tags(context, count):
+    events = ctypes.create_string_buffer(32 * count)
+    return [struct.unpack_from("Q", events, 32 * n)[0] for n in range(call(208, context, 0, count, events, None))]
+
+
+@state
+def aio_events_that_wrap_around_their_ring():
+    context, (_, into) = ctypes.c_long(), os.pipe()
+    call(206, 8, ctypes.byref(context))
+    header = (ctypes.c_uint * 4).from_address(context.value)
+    for _ in range(header[1] - 2):
+        poll_with_aio(context, into, select.POLLOUT, 0)
+        aio_tags(context, 1)
+    for tag in range(5):
+        poll_with_aio(context, into, select.POLLOUT, tag)
+    yield
+    print(header[1] - header[2], header[3], poll_with_aio(context, into, select.POLLOUT, 9), aio_tags(context, 8))
+    print(call(207, context))
+
+
+@state
+def aio_poll():
+    context, (read, into) = ctypes.c_long(), os.pipe()
+    call(206, 8, ctypes.byref(context))
+    poll_with_aio(context, read, select.POLLIN, 7)
+    yield
+    os.write(into, b"x")
+    print(call(208, context, 1, 1, ctypes.create_string_buffer(32), None))
+
+
 @state
 def io_uring():
     file = call(425, 8, bytes(120))

@@ -248,7 +248,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "N")]
     pub net_threads: Option<api::NetThreads>,
     /// TCP engine: `user` for migd's user-space stack, which has the shortest downtime, or `kernel` for kernel sockets,
-    /// which are faster and need Linux 6.9 [default: the setting of the job's first node]
+    /// which are faster and need a kernel with BTF [default: the setting of the job's first node]
     #[arg(long, value_name = "ENGINE")]
     pub tcp: Option<api::TcpEngine>,
     /// Program to run, followed by its arguments. With an image, they replace its command

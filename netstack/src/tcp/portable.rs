@@ -91,6 +91,7 @@ pub struct Connection {
 #[non_exhaustive]
 #[allow(missing_docs)]
 pub enum Content<'a> {
+    Syn,
     SynAck,
     Ack,
     Data(&'a [u8]),
@@ -142,14 +143,14 @@ impl Connection {
     #[must_use]
     pub fn peer_segment(&self, content: Content<'_>, seq: u32, ack: u32, window: u32) -> Vec<u8> {
         let (flags, payload) = match &content {
-            Content::SynAck => (Flags::SYN, &[][..]),
+            Content::Syn | Content::SynAck => (Flags::SYN, &[][..]),
             Content::Ack => (Flags::NONE, &[][..]),
             Content::Data(data) => (Flags::PSH, *data),
             Content::Urgent(byte) => (Flags::URG, std::slice::from_ref(byte)),
             Content::Fin => (Flags::FIN, &[][..]),
             Content::Reset => (Flags::RST, &[][..]),
         };
-        let (is_syn, scale) = (content == Content::SynAck, self.scales.map(|(peer, _)| peer));
+        let (is_syn, scale) = (matches!(content, Content::Syn | Content::SynAck), self.scales.map(|(peer, _)| peer));
         let echo =
             |own: u32| if is_syn { 0 } else { own.wrapping_sub(self.rtt.unwrap_or_default().as_millis() as u32) };
         let header = Header {
@@ -157,7 +158,7 @@ impl Connection {
             destination_port: self.local.port(),
             seq,
             ack,
-            flags: flags.with(Flags::ACK),
+            flags: if content == Content::Syn { flags } else { flags.with(Flags::ACK) },
             window: u16::try_from(window.unbounded_shr(scale.unwrap_or(0).into())).unwrap_or(u16::MAX),
             urgent: flags.has(Flags::URG).into(),
             mss: is_syn.then_some(self.mss),

@@ -21,6 +21,7 @@ use tests::fixture::{Process, text};
 const DIFFERENT: &[(&str, &str)] = &[
     ("calls.descriptor_closed_while_it_is_read", "a file that only a blocked system call references can't be found"),
     ("deleted.secret_memory", "only the process itself can read it"),
+    ("descriptors.aio_poll", "a request in progress can't be recreated"),
     ("descriptors.fanotify", "it watches the source's file systems"),
     ("descriptors.queued_inotify_events", "the kernel has no way to requeue events"),
     ("descriptors.inotify_of_a_deleted_file", "the same"),
@@ -68,6 +69,7 @@ const DIFFERENT: &[(&str, &str)] = &[
 
 /// The states in [`DIFFERENT`] that must be refused before the pause, each with a part of the message.
 const REFUSED: &[(&str, &str)] = &[
+    ("descriptors.aio_poll", "asynchronous I/O"),
     ("exited.proc_file_of_a_closed_descriptor", "no longer exists"),
     ("files.lease_that_is_being_broken", "is being broken"),
     ("files.write_lease", "has a write lease"),
@@ -223,8 +225,9 @@ fn moved(fixture: &Fixture, name: &str, command: &[String]) -> Result<String, St
         run.cue();
         run.wait_for("done")
     });
-    let printed = fixture.logs("A", &job);
     let killed = lab.kill("A", &job).map_err(|error| format!("{error:#}"));
+    // The log is complete only once the job has exited.
+    let printed = output(&mut fixture.migd("A", &["logs", "--follow", &job]));
     match outcome {
         Err(error) => Err(format!("{error}\n{printed}")),
         // It may have exited already.

@@ -8,6 +8,7 @@ use checkpoint_model::image::layout::{Area, AreaFlags, Backing, KernelArea, Obje
 use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::{Cause, UnsupportedMemory};
 use sys::Pid;
+use sys::file_internals::aio;
 use sys::memory::vm::{self, DetailedMapping, Mapping};
 
 use crate::files::{FileState, Files, JobFiles, KnownFiles};
@@ -127,6 +128,10 @@ pub(crate) fn classify(detailed: &DetailedMapping, files: &mut Files) -> Result<
         area.backing = Backing::Kernel(kernel);
         return Ok(Classified { area, object: None });
     }
+    if mapping.is_aio_ring() && aio::is_visible() {
+        area.backing = Backing::AioRing;
+        return Ok(Classified { area, object: None });
+    }
     if let Some(why) = obstacle(detailed) {
         return Err(NotAnArea::MappingObstacle(why));
     }
@@ -205,7 +210,7 @@ fn obstacle(detailed: &DetailedMapping) -> Option<UnsupportedMemory> {
     if name.starts_with(b"/secretmem") {
         return Some(UnsupportedMemory::Secret);
     }
-    if name.starts_with(b"/[aio]") {
+    if mapping.is_aio_ring() {
         return Some(UnsupportedMemory::Aio);
     }
     if name.starts_with(b"anon_inode:[io_uring]") {
@@ -337,7 +342,6 @@ mod tests {
             ("", "rd wr um", false),
             ("", "rd wr ss", false),
             ("/secretmem (deleted)", "rd wr sh lo", true),
-            ("/[aio] (deleted)", "rd wr sh", true),
             ("anon_inode:[io_uring]", "rd wr sh", true),
             ("socket:[17]", "rd wr sh", true),
             ("/dev/hugepages/file", "rd wr ht", true),

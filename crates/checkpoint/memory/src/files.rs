@@ -201,7 +201,8 @@ pub fn file_mappings(pid: Pid, names: &LinkFinder, memory_devices: &HashSet<u64>
     let (memory_devices, names) = (Arc::new(memory_devices.clone()), Some(names.clone()));
     let mut files = Files::new(pid, JobFiles { memory_devices, names, ..JobFiles::default() }, KnownFiles::new());
     let mut found = HashSet::new();
-    for mapping in vm::maps(pid).unwrap_or_default().iter().filter(|mapping| mapping.name.starts_with(b"/")) {
+    for mapping in vm::maps(pid).unwrap_or_default().iter().filter(|it| it.name.starts_with(b"/") && !it.is_aio_ring())
+    {
         let (path, is_reachable) = match files.state(mapping) {
             Ok(FileState::Present) => (mapping.name.clone(), true),
             Ok(FileState::Linked(name)) => (name, true),

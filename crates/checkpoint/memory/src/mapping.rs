@@ -262,7 +262,7 @@ fn map(area: &Area, objects: &dyn ObjectFiles, script: &mut Script<'_>) -> io::R
         Backing::Anonymous if area.flags.contains(AreaFlags::DROPPABLE) && vm::has_droppable_memory() => {
             flags = flags & !MAP_PRIVATE | MAP_DROPPABLE | MAP_ANONYMOUS;
         }
-        Backing::Anonymous => flags |= MAP_ANONYMOUS,
+        Backing::Anonymous | Backing::AioRing => flags |= MAP_ANONYMOUS,
         Backing::HugePages { page_size } => {
             flags |= MAP_ANONYMOUS | MAP_HUGETLB | u64::from(page_size.trailing_zeros()) << MAP_HUGE_SHIFT;
         }

@@ -16,7 +16,7 @@ pub(crate) fn are_parts(lower: &Area, upper: &Area) -> bool {
         && match upper.backing {
             Backing::File { .. } => true,
             Backing::Anonymous | Backing::Object { .. } => may_have_been_written(upper),
-            Backing::HugePages { .. } | Backing::Kernel(_) => false,
+            Backing::HugePages { .. } | Backing::Kernel(_) | Backing::AioRing => false,
         }
 }
 

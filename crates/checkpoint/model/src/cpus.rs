@@ -35,6 +35,10 @@ impl CpuSet {
         self.0.contains(&cpu)
     }
 
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
     pub fn intersection(&self, other: &CpuSet) -> CpuSet {
         CpuSet(&self.0 & &other.0)
     }

@@ -38,6 +38,10 @@ struct StoredOffer {
     clocks: Clocks,
     #[serde(default)]
     timer_ids: u32,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    excludes_post_copy: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    aio_ring_bytes: Vec<u64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     limits: Vec<u64>,
     #[serde(default, with = "serde_bytes")]
@@ -146,6 +150,8 @@ impl From<StoredOffer> for Offer {
             memory_bytes: stored.memory_bytes,
             clocks: stored.clocks,
             stopped_ns,
+            excludes_post_copy: stored.excludes_post_copy,
+            aio_ring_bytes: stored.aio_ring_bytes,
             timer_ids: stored.timer_ids,
             code,
             limits: stored.limits,
@@ -176,6 +182,8 @@ impl From<Offer> for StoredOffer {
             memory_bytes,
             clocks,
             stopped_ns,
+            excludes_post_copy,
+            aio_ring_bytes,
             timer_ids,
             code,
             limits,
@@ -229,6 +237,8 @@ impl From<Offer> for StoredOffer {
             written,
             clocks,
             timer_ids,
+            excludes_post_copy,
+            aio_ring_bytes,
             limits,
             vdso_image,
             programs,

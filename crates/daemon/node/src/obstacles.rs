@@ -553,7 +553,7 @@ pub fn reclaimed(node: &str) -> Obstacle {
 /// The obstacle of a node that can't run the kernel TCP engine.
 pub fn no_kernel_tcp(node: &str, cause: &str) -> Obstacle {
     Obstacle::new("no_kernel_tcp", format!("node {node} can't run jobs with --tcp kernel: {cause}"))
-        .remedy("use a node that has Linux 6.9 or later with BTF, or run the job with --tcp user".to_owned())
+        .remedy("use a node whose kernel has BTF, or run the job with --tcp user".to_owned())
         .at(node)
 }
 

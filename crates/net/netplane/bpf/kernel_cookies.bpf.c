@@ -24,6 +24,21 @@ union syn {
 };
 static volatile u64 syns[SYN_SLOTS];
 
+// Without the kernel's function, the net thread completes each handshake.
+struct handshake {
+    struct address source, destination;
+    struct tcphdr tcp;
+    struct bpf_tcp_req_attrs attributes;
+};
+
+struct {
+    __uint(type, BPF_MAP_TYPE_RINGBUF);
+    __uint(max_entries, 1 << 18);
+} handshakes SEC(".maps");
+
+// Those handshakes, by their acknowledgment numbers. Their further segments would meanwhile draw a reset.
+HASH_MAP(pending, u32, u8, 1 << 13);
+
 INLINE u64 now_ns(void)
 {
     return bpf_ktime_get_ns() + stack.ahead_ns;
@@ -92,15 +107,27 @@ INLINE void remember_syn(struct __sk_buff *skb, const struct packet *packet)
     syns[syn.seq % SYN_SLOTS] = syn.word;
 }
 
-INLINE void accept_cookie(struct __sk_buff *skb, const struct packet *ack)
+INLINE bool awaits_connection(struct __sk_buff *skb, const struct packet *ack)
+{
+    struct bpf_sock *socket = find_socket(skb, ack);
+    if (!socket)
+        return false;
+    bool awaits = socket->state == BPF_TCP_LISTEN || socket->state == BPF_TCP_NEW_SYN_RECV;
+    bpf_sk_release(socket);
+    return awaits;
+}
+
+INLINE int accept_cookie(struct __sk_buff *skb, const struct packet *ack)
 {
     u64 now_ms = now_ns() / NS_PER_MS;
     u8 age = now_ms / TICK_MS - echoed_tick(ack);
     if (age > 1 || now_ms > stack.last_sent_ns / NS_PER_MS + 2 * TICK_MS)
-        return;
-    u32 size = echoed_size(stack.cookie_key, ack);
-    if (size >= SIZES)
-        return;
+        return TC_ACT_UNSPEC;
+    u32 size = echoed_size(stack.cookie_key, ack), number = bpf_ntohl(ack->tcp.ack_seq);
+    if (size >= SIZES) {
+        bool is_pending = !has_function && bpf_map_lookup_elem(&pending, &number) && awaits_connection(skb, ack);
+        return is_pending ? TC_ACT_SHOT : TC_ACT_UNSPEC;
+    }
 
     struct bpf_tcp_req_attrs attributes = {.mss = stack.sizes[!is_ipv4(ack)][size]};
     u32 clock = timestamp_clock(stack.timestamp_key, ack, now_ms);
@@ -117,11 +144,21 @@ INLINE void accept_cookie(struct __sk_buff *skb, const struct packet *ack)
         attributes.snd_wscale = client.tsecr & SCALE_MASK;
         attributes.rcv_wscale = stack.scale;
     }
+    if (!has_function) {
+        if (!awaits_connection(skb, ack))
+            return TC_ACT_UNSPEC;
+        struct handshake handshake = {ack->source, ack->destination, ack->tcp, attributes};
+        bool is_new = bpf_map_update_elem(&pending, &number, &(u8){0}, BPF_NOEXIST) == 0;
+        if (is_new && bpf_ringbuf_output(&handshakes, &handshake, sizeof(handshake), 0) != 0)
+            bpf_map_delete_elem(&pending, &number);
+        return TC_ACT_SHOT;
+    }
     struct bpf_sock *socket = find_socket(skb, ack);
     if (socket) {
         complete_handshake(skb, socket, &attributes);
         bpf_sk_release(socket);
     }
+    return TC_ACT_UNSPEC;
 }
 
 SEC("classifier")
@@ -133,6 +170,8 @@ int incoming(struct __sk_buff *skb)
     if (tcp_flags(&packet) == SYN)
         remember_syn(skb, &packet);
     else if (tcp_flags(&packet) == ACK && stack.last_sent_ns)
-        accept_cookie(skb, &packet);
+        return accept_cookie(skb, &packet);
+    else if (tcp_flags(&packet) == (RST | ACK) && !has_function)
+        bpf_map_delete_elem(&pending, &(u32){bpf_ntohl(packet.tcp.ack_seq)});
     return TC_ACT_UNSPEC;
 }

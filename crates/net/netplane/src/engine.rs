@@ -1,9 +1,11 @@
 //! Starts a job's plane with either TCP engine. A running [`NetPlane`] has the same interface for both.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
+use std::path::Path;
 
 use api::TcpEngine;
 use sys::helper_thread::Spare;
@@ -71,13 +73,23 @@ impl Engine {
         Ok((Engine { namespace, kernel }, eth0))
     }
 
+    /// Names the cgroup that has all of the job's processes. Without it, the kernel engine's connections
+    /// queue more data for slow clients.
+    ///
+    /// # Errors
+    /// As bpf(2).
+    pub fn set_cgroup(&mut self, cgroup: &Path) -> io::Result<()> {
+        self.kernel.iter_mut().try_for_each(|kernel| kernel.limit_unsent_data(File::open(cgroup)?.as_fd()))
+    }
+
     /// See [`NetPlane::start`].
     pub fn start(self, config: NetConfig, tun: OwnedFd, listener: OwnedFd) -> Result<NetPlane, NetError> {
         Ok(NetPlane::launch(config, (Start::Fresh, self.kernel), tun, listener, Spare::start(THREAD_NAME))?.0)
     }
 
     /// Prepares for a job that migrates here, from either engine.
-    pub fn expect(self) -> io::Result<Arrival> {
+    pub fn expect(mut self) -> io::Result<Arrival> {
+        self.kernel.iter_mut().try_for_each(|kernel| self.namespace.run(|| kernel.expect_arrival()))?;
         let pool = SocketPairPool::new(Some(self.namespace.as_fd().try_clone_to_owned()?))?;
         let room = api::sockets::memory_max(sys::proc::available_memory());
         let queues = Copies::new(usize::try_from(room).unwrap_or(0));

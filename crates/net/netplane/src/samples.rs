@@ -9,6 +9,7 @@ use pnet::packet::tcp::{self, TcpPacket};
 use crate::filters::flood::segment;
 
 pub const SYN: u8 = 0x02;
+pub const RST: u8 = 0x04;
 pub const ACK: u8 = 0x10;
 pub const TC_ACT_UNSPEC: i32 = -1;
 pub const TC_ACT_SHOT: i32 = 2;

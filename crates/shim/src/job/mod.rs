@@ -131,14 +131,13 @@ impl JobEnvironment {
         engine: TcpEngine,
     ) -> anyhow::Result<JobEnvironment> {
         let (file, (offer, clocks)) = (&shared.file, arrival.unzip());
-        let (cpus, code) = (offer.and_then(|offer| offer.cpus.clone()), offer.and_then(|offer| offer.code.clone()));
         let definition = JobDefinition::read(&shared.paths).context("can't read the job's definition")?;
         let requested =
             definition.as_ref().and_then(|it| it.possible_cpus).map(|count| (0..count.get().into()).collect());
-        let cpus = cpus.or(requested);
+        let cpus = offer.and_then(|offer| offer.cpus.clone()).or(requested);
         let storage = mounts::read(shared)?;
         let is_recorded = FileRecord::is_wanted(&storage, offer.is_none());
-        let trapped = TrappedCalls::new(code, cpus.as_ref(), is_recorded);
+        let trapped = TrappedCalls::new(offer, cpus.as_ref(), is_recorded);
         let spec = |filter| SandboxSpec {
             hostname: definition.as_ref().and_then(JobDefinition::hostname).unwrap_or(&file.spec.name).to_owned(),
             addresses: file.addresses(),
@@ -178,7 +177,11 @@ impl JobEnvironment {
             }
         };
         let (device, user) = ((links.device(), links.mtu()), identity(&file.spec).uid);
-        let (engine, eth0) = Engine::create(engine, sandbox.net_namespace(), &file.networks(), device, user)?;
+        let (mut engine, eth0) = Engine::create(engine, sandbox.net_namespace(), &file.networks(), device, user)?;
+        if let Some(Err(error)) = shared.group.get().and_then(|it| it.path().parent()).map(|all| engine.set_cgroup(all))
+        {
+            tracing::warn!(%error, "can't limit the unsent data of the job's connections");
+        }
         let (job, node) = (&file.spec.name, &file.node.name);
         if let Some(definition) = &definition {
             setup::restrict(shared, &sandbox.container(None), definition, &file.spec.isolation)?;

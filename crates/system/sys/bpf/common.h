@@ -45,5 +45,18 @@ INLINE u64 kernel_word(u64 address)
     return word;
 }
 
+// A bit of a TCP socket's struct sock, by its position.
+INLINE bool socket_bit(u64 socket, u32 bit)
+{
+    return kernel_word(socket + bit / 8) >> bit % 8 & 1;
+}
+
+// The address of a TCP socket, as a number on which the verifier allows arithmetic; otherwise 0.
+INLINE u64 socket_address(struct bpf_sock *socket)
+{
+    void *pointer = socket ? bpf_skc_to_tcp_sock(socket) : NULL;
+    return kernel_word((u64)&pointer);
+}
+
 // Some helpers require a GPL-compatible license. This is the only spelling of MIT that the kernel recognizes.
 char LICENSE[] SEC("license") = "Dual MIT/GPL";

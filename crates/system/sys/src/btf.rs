@@ -37,6 +37,11 @@ impl Field {
         self.first_bit as usize / 8
     }
 
+    /// The offset in bits.
+    pub fn first_bit(self) -> u32 {
+        self.first_bit
+    }
+
     /// The size in bytes; 0 for an array.
     pub fn len(self) -> usize {
         self.bits.div_ceil(8) as usize

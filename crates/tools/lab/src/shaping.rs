@@ -196,8 +196,7 @@ fn delay_device(is_lossy: bool) -> io::Result<OwnedFd> {
         return tun::create_plain_tap(DELAY_DEVICE);
     }
     let tap = Tap::create(DELAY_DEVICE, DELAY_ETHERNET)?;
-    // Linux 6.1 refuses this, and segments the packets instead.
-    let _ = tap.offload_tcp();
+    tap.offload_tcp()?;
     Ok(tap.into())
 }
 

@@ -68,7 +68,19 @@ macro_rules! programs {
     )*};
 }
 
-programs!(descriptors, direct_reads, directories, forks, mappings, signals, sleepers, sockets, threads, timers);
+programs!(
+    asynchronous_io,
+    descriptors,
+    direct_reads,
+    directories,
+    forks,
+    mappings,
+    signals,
+    sleepers,
+    sockets,
+    threads,
+    timers
+);
 
 #[test]
 fn a_user_of_direct_io_is_pre_copied() {

@@ -135,6 +135,8 @@ pub enum Backing {
     },
     /// The vDSO or its data. No content is sent; the process restore maps it.
     Kernel(KernelArea),
+    /// The ring of io_setup(2). No content is sent: zeros hold its place until the process is restored.
+    AioRing,
 }
 
 /// The file of a [`Backing::File`].
@@ -315,7 +317,7 @@ impl Area {
             return false;
         }
         match (&self.backing, &other.backing) {
-            (Backing::Anonymous, Backing::Anonymous) => true,
+            (Backing::Anonymous, Backing::Anonymous) | (Backing::AioRing, Backing::AioRing) => true,
             (Backing::HugePages { page_size: a }, Backing::HugePages { page_size: b }) => a == b,
             (Backing::Kernel(a), Backing::Kernel(b)) => a == b && self.start == other.start,
             (
@@ -435,6 +437,7 @@ impl fmt::Display for Area {
             Backing::File { path, offset, .. } => write!(f, " {}+{offset:x}", String::from_utf8_lossy(path)),
             Backing::Object { id, offset, .. } => write!(f, " (shared memory {id}+{offset:x})"),
             Backing::Kernel(area) => write!(f, " ({area:?})"),
+            Backing::AioRing => f.write_str(" (AIO ring)"),
         }
     }
 }

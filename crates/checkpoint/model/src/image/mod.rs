@@ -31,7 +31,7 @@
 //! | 6 | Nested namespaces, unlinked directories, message queues, fds in flight, leases, packet rings, protection keys |
 //! | 7 | Connections to the node's loggers, tmpfs mounts, mapped files that are copied until the restore |
 //! | 8 | AppArmor labels, semaphore adjustments, and the omission of pre-copied threads and sockets |
-//! | 9 | Fields for the additions of version 8, which encodes them as a sysctl |
+//! | 9 | Fields for the additions of version 8, which encodes them as a sysctl; rings of native AIO |
 //!
 //! Every version is read, because checkpoint files last. [`VERSION`] is written for a shim that announces it, and
 //! [`PREVIOUS_VERSION`] for any other shim and for a checkpoint file, which a node of the previous release may restore.
@@ -347,9 +347,25 @@ pub struct LiveProcess {
     /// Its semaphore adjustments that aren't zero.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub semaphore_adjustments: Vec<SemaphoreAdjustment>,
+    /// Its contexts of io_setup(2). A release that would skip them can't read their mappings in the layout.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aio_rings: Vec<AioRing>,
     /// The TIDs that [`LiveProcess::threads`] omits, because their [`EarlyThreadImages`] are still valid.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unchanged_threads: Vec<u32>,
+}
+
+/// A context of io_setup(2) without requests in progress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AioRing {
+    /// The address of its mapping, which is also its ID.
+    pub address: u64,
+    /// The size of its mapping.
+    pub bytes: u64,
+    /// The position of the first unread event.
+    pub head: u64,
+    /// The unread events, as `struct io_event`.
+    pub events: ByteBuf,
 }
 
 impl LiveProcess {

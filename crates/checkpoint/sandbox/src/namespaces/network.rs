@@ -5,8 +5,8 @@ use std::io;
 
 use checkpoint_model::obstacles::cause::Cause;
 use sys::namespaces::{self, Namespaces};
-use sys::net::iptables;
 use sys::net::netlink::{Netfilter, Netlink, has_ipsec_policies};
+use sys::net::{iptables, tc};
 use sys::{Pid, helper_thread, libc};
 
 use crate::enter::enter_kinds;
@@ -21,7 +21,10 @@ pub fn find(pid: Pid, given: &[&str]) -> io::Result<Vec<Cause>> {
         let tables = Netfilter::open().and_then(|mut netfilter| netfilter.tables_in_effect()).unwrap_or_default();
         let mut netlink = Netlink::open()?;
         // It may have no traffic control either.
-        let qdiscs = netlink.added_qdiscs().unwrap_or_default();
+        let mut qdiscs = netlink.added_qdiscs().unwrap_or_default();
+        qdiscs.retain(|(device, kind)| {
+            kind != "clsact" || !tc::has_only_attachments(&mut netlink, *device).unwrap_or(false)
+        });
         Ok((netlink.links()?, qdiscs, tables, iptables::tables_in_effect()?, has_ipsec_policies()?))
     })?;
     let shaping = |(index, qdisc)| {

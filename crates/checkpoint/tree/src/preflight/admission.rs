@@ -109,6 +109,7 @@ fn evaluate(offer: &Offer, root: Pid, chooses_timer_ids: bool) -> Evaluation {
     let mut evaluation =
         Evaluation { mismatches: machine_mismatches(offer, chooses_timer_ids), mapped: MappedFiles::default() };
     evaluation.mismatches.extend(limits::mismatches(&offer.limits, root));
+    evaluation.mismatches.extend(limits::aio_mismatch(&offer.aio_ring_bytes));
     evaluation.mismatches.extend(offer.code.as_ref().and_then(|_| limits::mount_mismatch(&offer.processes, root)));
     for program in &offer.programs {
         if let Err(error) = std::fs::metadata(below_root(root, Path::new(program))) {

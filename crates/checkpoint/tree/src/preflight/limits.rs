@@ -1,4 +1,4 @@
-//! Checks that the target can grant the resource limits that a job relies on, and the mounts that it needs.
+//! Checks that the target can grant the resource limits that a job relies on, and the mounts and AIO rings that it needs.
 //!
 //! Without `CAP_SYS_RESOURCE`, a node can't exceed its own hard limits. A program may raise its soft limit at any time, so a
 //! higher hard limit prevents the migration too.
@@ -11,6 +11,7 @@ use sys::proc::{Proc, Task};
 
 use crate::preflight::mismatch::Mismatch;
 use crate::preflight::offer::ProcessSummary;
+use crate::process::state::aio;
 
 /// By resource. The kernel derives the two without a name from a machine's memory, so they differ between any two nodes.
 #[rustfmt::skip]
@@ -48,16 +49,41 @@ pub(crate) fn mismatches(needed: &[u64], ancestor: Pid) -> Vec<Mismatch> {
 
 /// Whether the covers of these processes' files in `/proc` would overfill a mount namespace like that of `ancestor`.
 pub(crate) fn mount_mismatch(processes: &[ProcessSummary], ancestor: Pid) -> Option<Mismatch> {
-    let allowed = std::fs::read_to_string("/proc/sys/fs/mount-max").ok()?.trim().parse().ok()?;
+    let allowed = sysctl("mount-max")?;
     let present = std::fs::read(format!("/proc/{ancestor}/mountinfo")).ok()?.split(|byte| *byte == b'\n').count();
     let directories: u64 = processes.iter().map(|process| 1 + u64::from(process.threads)).sum();
     let needed = present as u64 + directories * AccountFile::ALL.len() as u64;
     (needed > allowed).then_some(Mismatch::MountLimit { needed, allowed })
 }
 
+/// Whether this node can create rings of these sizes.
+pub(crate) fn aio_mismatch(ring_bytes: &[u64]) -> Option<Mismatch> {
+    let (smallest, possible) = (*ring_bytes.iter().min()?, aio::smallest_ring_bytes());
+    let Some(allowed) = sysctl("aio-max-nr").filter(|_| sys::file_internals::aio::is_visible()) else {
+        return Some(Mismatch::AioUnavailable);
+    };
+    if smallest < possible {
+        return Some(Mismatch::AioRingSize { events: aio::requested_events(possible) });
+    }
+    let events = ring_bytes.iter().map(|bytes| aio::requested_events(*bytes));
+    let needed = events.fold(sys::file_internals::aio::reserved_events(), u64::saturating_add);
+    (needed > allowed).then_some(Mismatch::AioLimit { needed, allowed })
+}
+
+fn sysctl(name: &str) -> Option<u64> {
+    std::fs::read_to_string(format!("/proc/sys/fs/{name}")).ok()?.trim().parse().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn aio_rings_must_fit_the_node() {
+        let code = |rings: &[u64]| aio_mismatch(rings).map(|it| it.code());
+        assert_eq!([code(&[]), code(&[aio::smallest_ring_bytes()])], [None; 2]);
+        assert_eq!([code(&[1 << 20, 0]), code(&[1 << 50])], [Some("aio_ring_size"), Some("aio_limit")]);
+    }
 
     #[test]
     fn too_many_threads_for_the_mount_limit_are_refused() {

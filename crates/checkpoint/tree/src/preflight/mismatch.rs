@@ -54,6 +54,20 @@ pub enum Mismatch {
         /// The target's `fs.mount-max`.
         allowed: u64,
     },
+    /// The target's jobs can't use native AIO.
+    AioUnavailable,
+    /// The target has so many CPUs that its rings for native AIO are larger than one of the job's.
+    AioRingSize {
+        /// The argument of io_setup(2) that gives such a ring on any node.
+        events: u64,
+    },
+    /// The target allows too few events of native AIO.
+    AioLimit {
+        /// Those of the job and of the target's processes.
+        needed: u64,
+        /// The target's `fs.aio-max-nr`.
+        allowed: u64,
+    },
     /// The target's kernel can't create a POSIX timer with the highest ID that the job uses.
     TimerId {
         /// The highest ID in the job.
@@ -140,6 +154,9 @@ impl Mismatch {
             Mismatch::Vdso { .. } => "vdso",
             Mismatch::Fuse => "fuse",
             Mismatch::MountLimit { .. } => "mount_limit",
+            Mismatch::AioUnavailable => "aio_unavailable",
+            Mismatch::AioRingSize { .. } => "aio_ring_size",
+            Mismatch::AioLimit { .. } => "aio_limit",
             Mismatch::TimerId { .. } => "timer_id",
             Mismatch::ResourceLimit { .. } => "resource_limit",
             Mismatch::MissingProgram { .. } => "missing_program",
@@ -170,6 +187,13 @@ impl Mismatch {
             Mismatch::Fuse => "load the module on the target: modprobe fuse".into(),
             Mismatch::MountLimit { needed, .. } => {
                 format!("raise the limit on the target: sysctl fs.mount-max={}", needed.saturating_mul(2))
+            }
+            Mismatch::AioUnavailable => "boot a kernel with BTF on the target, without lockdown=confidentiality".into(),
+            Mismatch::AioRingSize { events } => {
+                format!("configure the program for {events} or more simultaneous requests, and restart it")
+            }
+            Mismatch::AioLimit { needed, .. } => {
+                format!("raise the limit on the target: sysctl fs.aio-max-nr={}", needed.saturating_mul(2))
             }
             Mismatch::TimerId { .. } => "boot Linux 6.15 or later on the target".into(),
             Mismatch::ResourceLimit { name, .. } => {
@@ -221,6 +245,13 @@ impl fmt::Display for Mismatch {
             Mismatch::Fuse => f.write_str("/dev/fuse is missing, so the job's processes would get other start times"),
             Mismatch::MountLimit { needed, allowed } => {
                 write!(f, "the start times of the job's threads need {needed} mounts, but fs.mount-max is {allowed}")
+            }
+            Mismatch::AioUnavailable => f.write_str("the job uses native AIO, which migd can't support on the kernel"),
+            Mismatch::AioRingSize { .. } => {
+                f.write_str("the job has a ring for native AIO that is too small for so many CPUs")
+            }
+            Mismatch::AioLimit { needed, allowed } => {
+                write!(f, "native AIO would need {needed} events with the job's, but fs.aio-max-nr is {allowed}")
             }
             Mismatch::TimerId { id, kernel } => {
                 write!(f, "kernel {kernel} can't recreate the job's POSIX timer with ID {id}")

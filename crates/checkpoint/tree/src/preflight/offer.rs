@@ -49,6 +49,10 @@ pub struct Offer {
     /// In the restore of a checkpoint: when the job stopped, in nanoseconds since 1970. The files that it wrote must be
     /// unmodified since.
     pub stopped_ns: Option<i64>,
+    /// All memory arrives before the job resumes. Release 0.5 doesn't promise that.
+    pub excludes_post_copy: bool,
+    /// The size of each ring of io_setup(2).
+    pub aio_ring_bytes: Vec<u64>,
     /// The highest POSIX timer ID in any process, plus one; 0 if there are no timers.
     pub timer_ids: u32,
     /// `None` if the image will have no accounts.

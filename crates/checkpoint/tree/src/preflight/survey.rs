@@ -9,7 +9,7 @@ use checkpoint_descriptors::job::{Job, Process};
 use checkpoint_memory::vdso::{self, VdsoRanges};
 use checkpoint_model::error::{Error, Result};
 use checkpoint_model::external::External;
-use checkpoint_model::image::PREVIOUS_VERSION;
+use checkpoint_model::image::{PREVIOUS_VERSION, VERSION};
 use checkpoint_model::job::{INIT, TrackedProcess};
 use checkpoint_model::obstacles::blocker::Blocker;
 use checkpoint_model::obstacles::cause::{Cause, SharedResource};
@@ -31,6 +31,7 @@ use crate::preflight::machine::{self, Machine};
 use crate::preflight::offer::{Offer, ProcessSummary};
 use crate::process::accounting::OfferedCode;
 use crate::process::lineage::Lineage;
+use crate::process::state::aio;
 use crate::process::unshared::{self, ThreadNamespaces};
 
 /// Finds all obstacles to migrating these processes.
@@ -69,6 +70,7 @@ pub(crate) fn blockers(
             continue;
         }
         reasons.extend(checkpoint_memory::blockers(process.process, process.pid).unwrap_or_default());
+        reasons.extend(aio::obstacle(process.process, process.pid));
     }
     reasons.extend(inside.initial_mounts.obstacles(inside.init));
     let added = network::find(inside.init, &JOB_INTERFACES)
@@ -225,7 +227,7 @@ fn check_sharing(inside: &SandboxView, processes: &[TrackedProcess], reasons: &m
 pub(crate) fn offer(inside: &SandboxView, processes: &[TrackedProcess]) -> Result<Offer> {
     let mut summaries = Vec::new();
     let mut timer_ids = 0;
-    let mut avx512_users = Vec::new();
+    let (mut avx512_users, mut aio_ring_bytes) = (Vec::new(), Vec::new());
     let (mut has_proxy, mut code) = (false, OfferedCode::default());
     for process in processes {
         let task = Task::Process(inside.pids.inside(process.pid).unwrap_or(process.process));
@@ -245,6 +247,7 @@ pub(crate) fn offer(inside: &SandboxView, processes: &[TrackedProcess]) -> Resul
         for timer in inside.proc.timers(process.process).unwrap_or_default() {
             timer_ids = timer_ids.max(timer.id.unsigned_abs().saturating_add(1));
         }
+        aio_ring_bytes.extend(sys::file_internals::aio::contexts(process.pid).into_iter().flatten().map(|it| it.bytes));
         let mappings = vm::maps(process.pid).unwrap_or_default();
         has_proxy |= VdsoRanges::find(process.pid, &mappings, VdsoRanges::default()).stand_in.is_some();
         code.add_process(process.pid, &mappings);
@@ -254,7 +257,8 @@ pub(crate) fn offer(inside: &SandboxView, processes: &[TrackedProcess]) -> Resul
     let own = Machine::own();
     let has = |name: &str| own.cpu_features.iter().any(|feature| feature == name);
     Ok(Offer {
-        image_version: PREVIOUS_VERSION,
+        image_version: if aio_ring_bytes.is_empty() { PREVIOUS_VERSION } else { VERSION },
+        aio_ring_bytes,
         has_fixed_xsave_room: has("xsave") && !has("xsavec"),
         machine: Machine { vdso: if has_proxy { 0 } else { own.vdso }, ..own },
         boot_id: requirements::boot_id(),

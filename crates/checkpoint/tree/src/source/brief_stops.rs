@@ -19,10 +19,11 @@ use sys::ptrace::back_off;
 use super::userfaultfd;
 use crate::process::dump::IdleProcesses;
 use crate::process::early_filter::OldestFilters;
+use crate::process::state::aio;
 use crate::throttle::Throttle;
 use crate::throttle::hold::Hold;
 
-/// The calls in which a device may write to a process's memory. Jobs have no asynchronous I/O.
+/// The calls in which a device may write to a process's memory.
 const READS: [i64; 5] = [libc::SYS_read, libc::SYS_pread64, libc::SYS_readv, libc::SYS_preadv, libc::SYS_preadv2];
 /// How long such a call may take.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
@@ -101,8 +102,14 @@ impl BriefStops {
         Ok(stop)
     }
 
-    /// Waits until each thread that may be reading a file has left the kernel. No thread waits for another.
+    /// Waits until each thread that may be reading a file has left the kernel. No thread waits for another, unless the process has
+    /// asynchronous reads.
     fn await_reads(&self, process: u32) -> Result<()> {
+        let has_contexts = |pid: &sys::Pid| sys::file_internals::aio::contexts(*pid).is_ok_and(|all| !all.is_empty());
+        if let Some(pid) = self.inside.pids.outside(process).ok().filter(has_contexts) {
+            let _stop = self.stop(process)?;
+            return aio::drain(process, pid);
+        }
         let mut threads = freeze::unwatched_threads(&self.inside, process);
         threads.retain(|thread| self.may_be_reading(Task::Thread(process, *thread)));
         if threads.is_empty() { Ok(()) } else { self.throttle.suspended(|| self.interrupt(process, threads)) }

@@ -33,7 +33,7 @@ use super::{Source, WithCloneAttributes};
 use crate::process::accounting;
 use crate::process::dump::{self, Reader};
 use crate::process::state::seccomp::Filters;
-use crate::process::state::{posix_timers, semaphore_undo};
+use crate::process::state::{aio, posix_timers, semaphore_undo};
 use crate::process::unshared;
 
 /// The limit for single-stepping a thread out of the vDSO. Reading the clock takes about 50 steps of 3 µs each.
@@ -245,6 +245,8 @@ impl Source {
             live.apparmor_labels = profiles.remove(process).unwrap_or_default();
             let Some(pid) = pid_of(*process) else { continue };
             self.deadline.check()?;
+            live.aio_rings =
+                aio::dump(pid).map_err(|error| Error::process(*process, "reading its AIO rings", error))?;
             let (pids, sets) = ((pid, self.inside.init), (&system_v, namespaces.as_slice()));
             live.semaphore_adjustments =
                 semaphore_undo::dump((*process, live), pids, sets, &mut SourceInjector(&mut by_pid))?;

@@ -62,6 +62,7 @@ use crate::process::lineage::Lineage;
 use crate::process::parent_threads::ParentThreads;
 use crate::process::restore::signal_actions::EarlyActions;
 use crate::process::sleepers::Sleepers;
+use crate::process::state::aio;
 use crate::process::stubs::NAMESPACE_INIT;
 use crate::throttle::{Throttle, ThrottleMeter};
 use brief_stops::BriefStops;
@@ -452,7 +453,7 @@ impl Source {
         self.sleepers.iter().for_each(|sleepers| sleepers.find_changed(self.verifies));
         self.files.names.pause();
         self.frozen = frozen.into_iter().map(|frozen| FrozenWithRegion { frozen, region: None }).collect();
-        Ok(())
+        self.frozen.iter().try_for_each(|held| aio::drain(held.frozen.process, held.frozen.pid))
     }
 
     /// Resumes the job on the source, with the dump's side effects reverted. See also [`Source::release_locks`].

@@ -51,7 +51,7 @@ use crate::process::early_filter;
 use crate::process::restore::signal_actions::EarlyActions;
 use crate::process::restore::sleepers::{self, EarlyImages};
 use crate::process::restore::{self, alive};
-use crate::process::state::semaphore_undo;
+use crate::process::state::{aio, semaphore_undo};
 use crate::process::stubs::Stubs;
 use crate::process::terminals::Terminals;
 use crate::process::{early_threads, exited, file_numbers, unshared};
@@ -476,6 +476,10 @@ impl Target {
         for (process, live) in alive(&image) {
             for adjustment in &live.semaphore_adjustments {
                 semaphore_undo::restore(process.process, *adjustment, &mut self.stubs)?;
+            }
+            for ring in &live.aio_rings {
+                aio::restore((process.process, self.stubs.get(process.process)?.pid), ring, &mut self.stubs)
+                    .map_err(|error| Error::process(process.process, "restoring its AIO rings", error))?;
             }
         }
         restore::processes(&mut self.stubs, &image, &self.xstate_components, &self.nested)?;

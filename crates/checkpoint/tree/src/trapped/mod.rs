@@ -5,6 +5,8 @@
 //! | [`usage`] | clock_gettime(2), getrusage(2), times(2) | after a restore |
 //! | [`affinity`] | sched_setaffinity(2) | on a node with CPUs that the job doesn't know |
 //! | [`truncation`] | truncate(2) | if the job's files are recorded |
+//!
+//! The filter also traps two kinds of madvise(2) after a migration with post-copy. The net thread executes those.
 
 mod affinity;
 mod truncation;
@@ -24,6 +26,7 @@ use sys::process::PidNamespace;
 use sys::process::seccomp::{self, ARCH_X86_64, Action, Assembler, Listener, Notification, Program};
 use sys::{Pid, libc};
 
+use crate::preflight::offer::Offer;
 use crate::process::accounting::OfferedCode;
 
 /// The calls that one sandbox traps.
@@ -32,12 +35,18 @@ pub struct TrappedCalls {
     code: Option<OfferedCode>,
     is_confined: bool,
     is_recorded: bool,
+    may_lack_pages: bool,
 }
 
 impl TrappedCalls {
-    /// `code` is that of the job's offer, and `cpus` are its possible CPUs unless they are the node's.
-    pub fn new(code: Option<OfferedCode>, cpus: Option<&CpuSet>, is_recorded: bool) -> TrappedCalls {
-        TrappedCalls { code, is_confined: cpus.and_then(CpuSet::part_of_node).is_some(), is_recorded }
+    /// A job that arrives has an offer. `cpus` are its possible CPUs unless they are the node's.
+    pub fn new(offer: Option<&Offer>, cpus: Option<&CpuSet>, is_recorded: bool) -> TrappedCalls {
+        TrappedCalls {
+            code: offer.and_then(|offer| offer.code.clone()),
+            is_confined: cpus.and_then(CpuSet::part_of_node).is_some(),
+            is_recorded,
+            may_lack_pages: offer.is_some_and(|offer| !offer.excludes_post_copy),
+        }
     }
 
     /// Adds them to the filter for the sandbox.
@@ -50,6 +59,14 @@ impl TrappedCalls {
             }
             if self.is_recorded {
                 program.if_number(&[libc::SYS_truncate], |program| program.finish(Action::Notify));
+            }
+            if self.may_lack_pages {
+                // A child must not get these pages, which the pager would supply if they were still missing.
+                program.if_number(&[libc::SYS_madvise], |program| {
+                    let advice = [libc::MADV_DONTFORK, libc::MADV_WIPEONFORK];
+                    program.if_argument(2, u32::MAX, &advice, |program| program.finish(Action::Notify));
+                    program.finish(Action::Allow);
+                });
             }
         });
         program.before(filter)

@@ -94,7 +94,7 @@ async fn default_tcp_engine(node: &Node) -> Option<Finding> {
     Some(Finding::new(
         format!("the default TCP engine is `{}`, which node {} can't run: {cause}", node.tcp, node.name),
         "only jobs with --tcp user can start on it",
-        "boot Linux 6.9 or later with BTF; or set tcp = \"user\" in /etc/migd/migd.toml, then: systemctl restart migd",
+        "boot a kernel with BTF; or set tcp = \"user\" in /etc/migd/migd.toml, then: systemctl restart migd",
     ))
 }
 

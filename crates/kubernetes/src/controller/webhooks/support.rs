@@ -105,7 +105,7 @@ fn check_network(findings: &mut Findings, pod: &Pod, settings: &PodSettings) {
     let has = |key: &&str| pod.annotations().contains_key(*key);
     if settings.needs_kernel_tcp {
         let consequences =
-            "uses the kernel's TCP, which needs Linux 6.9, and can't migrate while it has netfilter rules";
+            "uses the kernel's TCP, which needs a kernel with BTF, and can't migrate while it has netfilter rules";
         findings.warnings.push(format!("with NET_ADMIN, a pod of migd {consequences}"));
     } else if let Some(key) = MESH_ANNOTATIONS.into_iter().find(has) {
         findings

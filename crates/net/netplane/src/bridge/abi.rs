@@ -181,7 +181,7 @@ pub(crate) const SIOCOUTQNSD: i32 = 0x894b;
 /// ioctl for the number of unacknowledged bytes. It has the same value as `TIOCOUTQ`.
 pub(crate) const SIOCOUTQ: i32 = 0x5411;
 
-/// Syscalls that set up io_uring or Linux AIO, whose kernel state can't be migrated. The bridge returns ENOSYS, on
-/// which databases fall back to threads. It records the attempt, to explain the failure of programs that have no
+/// Syscalls that set up io_uring or Linux AIO, whose kernel state may be impossible to migrate. The bridge then returns
+/// ENOSYS, on which databases fall back to threads. It records the attempt, to explain the failure of programs that have no
 /// fallback.
 pub(crate) const ASYNC_IO_SETUP_CALLS: [i64; 2] = [libc::SYS_io_uring_setup, libc::SYS_io_setup];

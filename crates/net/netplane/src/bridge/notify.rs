@@ -39,15 +39,14 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 const CAP_NET_BIND_SERVICE: u32 = 10;
 
 /// Truncates a syscall argument to an `int`, as the kernel does.
-pub(crate) fn int(argument: u64) -> i32 {
+pub(super) fn int(argument: u64) -> i32 {
     (argument as u32).cast_signed()
 }
 
 impl Bridge {
-    /// Receives and handles the oldest pending syscall, unless `intercept` has handled it. The seccomp listener must be readable.
-    pub(crate) fn handle_next_call(&mut self, mut intercept: impl FnMut(&seccomp::Listener, &Notification) -> bool) {
+    /// Receives and handles the oldest pending syscall. The seccomp listener must be readable.
+    pub(crate) fn handle_next_call(&mut self) {
         match self.listener.receive() {
-            Ok(Some(call)) if intercept(&self.listener, &call) => {}
             Ok(Some(call)) => self.handle_call(&call),
             // The call was cancelled meanwhile.
             Ok(None) => {}
@@ -574,7 +573,7 @@ fn has_lasting_effect(call: &Notification) -> bool {
 }
 
 /// Whether a thread has the privileges to bind a port.
-pub(crate) fn may_bind(thread: i32, port: u16) -> bool {
+fn may_bind(thread: i32, port: u16) -> bool {
     !is_privileged(port) || has_capability(thread, CAP_NET_BIND_SERVICE)
 }
 

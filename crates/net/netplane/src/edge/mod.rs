@@ -56,9 +56,9 @@ impl EdgeImage {
 /// A new TCP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Opening {
-    /// Its packets leave as they are, possibly through a gateway.
-    Plain(FlowKey, Option<GatewayId>),
-    /// The edge must see its packets, which have these forms.
+    /// Its packets leave in the outer form, which may equal the job's, possibly through a gateway.
+    Leaving { inner: FlowKey, outer: FlowKey, gateway: Option<GatewayId> },
+    /// Its endpoint is the job itself. The edge must see its packets, which have these forms.
     Rewritten([FlowKey; 2]),
 }
 
@@ -321,14 +321,19 @@ impl Edge {
 
     /// If the packet opens a TCP connection, returns how its later packets must be treated.
     pub(crate) fn route_opening(&mut self, packet: &[u8], now: Instant) -> Option<Opening> {
-        let packet =
+        let mut packet =
             Packet::parse(packet).filter(|parsed| matches!(parsed.kind, Kind::Syn { .. } | Kind::SynAck { .. }))?;
-        let key = packet.outgoing_flow();
-        if self.services.is_active() && self.services.outgoing(&packet, now) != PacketFate::Unchanged {
-            return self.services.forms(key).map(Opening::Rewritten);
+        let inner = packet.outgoing_flow();
+        match self.services.is_active().then(|| self.services.outgoing(&packet, now)) {
+            None | Some(PacketFate::Unchanged) => {}
+            Some(PacketFate::Send(ends)) => (packet.source, packet.destination) = ends,
+            Some(PacketFate::Return(_) | PacketFate::Refuse) => {
+                return self.services.forms(inner).map(Opening::Rewritten);
+            }
         }
+        let outer = packet.outgoing_flow();
         self.flows.route(&packet, &self.view, &self.rules, now);
-        Some(Opening::Plain(key, self.flows.tcp_flow(key).gateway()))
+        Some(Opening::Leaving { inner, outer, gateway: self.flows.tcp_flow(outer).gateway() })
     }
 
     /// The TCP connections with a recorded gateway, in their form on the network.
@@ -336,9 +341,14 @@ impl Edge {
         self.flows.translated()
     }
 
-    /// Both forms of each TCP connection that this edge rewrites.
+    /// The forms of each [`Opening::Rewritten`] connection.
     pub(crate) fn rewritten_flows(&self) -> impl Iterator<Item = FlowKey> {
-        self.services.all_forms()
+        self.services.returning_forms()
+    }
+
+    /// The two forms of each [`Opening::Leaving`] connection, if they differ.
+    pub(crate) fn readdressed_flows(&self) -> impl Iterator<Item = (FlowKey, FlowKey)> {
+        self.services.leaving_forms()
     }
 
     /// The local and remote addresses of the TCP connections that the stack may know by others.

@@ -166,9 +166,15 @@ impl Services {
         Some([inner, mapping.partner(inner).unwrap_or(mapping.outer)])
     }
 
-    /// The [forms](Services::forms) of all TCP connections.
-    pub(super) fn all_forms(&self) -> impl Iterator<Item = FlowKey> {
-        self.tcp.keys().filter_map(|inner| self.forms(*inner)).flatten()
+    /// The [forms](Services::forms) of the TCP connections whose endpoint is the job itself.
+    pub(super) fn returning_forms(&self) -> impl Iterator<Item = FlowKey> {
+        self.tcp.iter().filter_map(|(inner, it)| self.forms(*inner).filter(|_| it.partner(*inner).is_some())).flatten()
+    }
+
+    /// The inner and outer forms of the other translated TCP connections.
+    pub(super) fn leaving_forms(&self) -> impl Iterator<Item = (FlowKey, FlowKey)> {
+        let leaving = self.tcp.iter().filter(|(inner, it)| it.outer != **inner && it.partner(**inner).is_none());
+        leaving.map(|(inner, it)| (*inner, it.outer))
     }
 
     /// The local and remote address that each TCP connection with a mapping has on the network.

@@ -5,7 +5,7 @@
 //! Control calls are intercepted if their arguments could refer to
 //! a TCP socket; for other fds the bridge lets the kernel execute them. Calls that would create an unmigratable socket
 //! or bypass this filter fail as on a kernel without the feature, so that programs use their fallback. This covers
-//! io_uring, Linux AIO, MPTCP, SCTP, machine-specific address families, the x32 ABI, and with the user-space engine 32-bit socket calls.
+//! io_uring, Linux AIO without BTF, MPTCP, SCTP, machine-specific address families, the x32 ABI, and with the user-space engine 32-bit socket calls.
 //!
 //! Datagram, raw and packet sockets are kernel sockets in the job's network namespace, whose `eth0` the plane connects
 //! to the TUN device: see [`datagram`].
@@ -71,7 +71,7 @@ pub fn filter() -> Program {
     program.build()
 }
 
-/// The filter of the kernel engine, which traps no call that a server makes per connection.
+/// The filter of the kernel engine, which traps no socket call.
 pub(crate) fn kernel_filter() -> Program {
     // A 32-bit program can't migrate, so its sockets needn't be ones that can.
     let mut program = common(Action::Allow, &[]);
@@ -80,20 +80,17 @@ pub(crate) fn kernel_filter() -> Program {
             program.if_argument(2, u32::MAX, names, |program| program.finish(action))
         });
     };
-    // An upgrade lets two versions listen on the same ports.
-    program.if_number(&[libc::SYS_bind, libc::SYS_listen], |program| program.finish(Action::Notify));
-    // Options that an image can't hold fail as with the other engine. The trapped ones are those of `bridge::options::lost_options`.
+    // Options that an image can't hold fail as with the other engine.
     program.if_number(&[libc::SYS_setsockopt], |program| {
         option(program, libc::IPPROTO_TCP, &[libc::TCP_ULP], Action::Errno(libc::ENOENT));
         option(program, libc::IPPROTO_TCP, &abi::TCP_UNSUPPORTED, Action::Errno(libc::ENOPROTOOPT));
         option(program, libc::SOL_SOCKET, &[abi::SO_ZEROCOPY, abi::SO_RESERVE_MEM], Action::Errno(libc::EOPNOTSUPP));
-        option(program, libc::IPPROTO_IPV6, &[libc::IPV6_MTU, libc::IPV6_PKTINFO], Action::Notify);
         program.finish(Action::Allow);
     });
     program.build()
 }
 
-/// The rules of both engines. `tcp` applies to the creation of a TCP socket. The `i386_calls` fail.
+/// The rules of both engines. `tcp` applies to the creation of a socket that gets TCP segments. The `i386_calls` fail.
 fn common(tcp: Action, i386_calls: &[i64]) -> Assembler {
     let mut program = Assembler::new();
     program.if_arch(ARCH_I386, |program| {
@@ -103,6 +100,9 @@ fn common(tcp: Action, i386_calls: &[i64]) -> Assembler {
         program.finish(Action::Allow);
     });
     program.if_number_has_bits(X32_BIT, |program| program.finish(Action::Errno(libc::ENOSYS)));
+    if sys::file_internals::aio::is_visible() {
+        program.if_number(&[libc::SYS_io_setup], |program| program.finish(Action::Allow));
+    }
     program.if_number(&abi::ASYNC_IO_SETUP_CALLS, |program| program.finish(Action::Notify));
     program.if_number(&[libc::SYS_io_uring_enter, libc::SYS_io_uring_register], |program| {
         program.finish(Action::Errno(libc::ENOSYS));
@@ -115,13 +115,6 @@ fn common(tcp: Action, i386_calls: &[i64]) -> Assembler {
     program.if_number(&[libc::SYS_keyctl], |program| {
         let lookups = [libc::KEYCTL_SEARCH, libc::KEYCTL_GET_PERSISTENT].map(u32::cast_signed);
         program.if_argument(0, u32::MAX, &lookups, |program| program.finish(Action::Notify));
-        program.finish(Action::Allow);
-    });
-    // A child must not get these pages, which a post-copy pager would supply if they were still missing.
-    program.if_number(&[libc::SYS_madvise], |program| {
-        program.if_argument(2, u32::MAX, &[libc::MADV_DONTFORK, libc::MADV_WIPEONFORK], |program| {
-            program.finish(Action::Notify)
-        });
         program.finish(Action::Allow);
     });
     // This flag hides mappings from the tracking of shared memory: see `Bridge::note_no_atime`.
@@ -147,7 +140,7 @@ const TYPE_MASK: u32 = 0xf;
 fn socket(program: &mut Assembler, tcp: Action) {
     program.if_argument(0, u32::MAX, &[libc::AF_UNIX, libc::AF_NETLINK], |program| program.finish(Action::Allow));
     // Intercepted so that the plane starts mirroring the stack's packets to packet sockets.
-    program.if_argument(0, u32::MAX, &[libc::AF_PACKET], |program| program.finish(Action::Notify));
+    program.if_argument(0, u32::MAX, &[libc::AF_PACKET], |program| program.finish(tcp));
     program.if_argument(0, u32::MAX, &[libc::AF_INET, libc::AF_INET6], |program| {
         program.if_argument(1, TYPE_MASK, &[libc::SOCK_STREAM], |program| {
             program.if_argument(2, u32::MAX, &[0, libc::IPPROTO_TCP], |program| program.finish(tcp));
@@ -157,11 +150,11 @@ fn socket(program: &mut Assembler, tcp: Action) {
         program.if_argument(1, TYPE_MASK, &[libc::SOCK_RAW], |program| {
             // Intercepted so that the plane starts mirroring received packets to raw sockets.
             program.if_argument(2, u32::MAX, &[libc::IPPROTO_TCP, libc::IPPROTO_RAW], |program| {
-                program.finish(Action::Notify);
+                program.finish(tcp);
             });
             program.finish(Action::Allow);
         });
-        program.if_argument(1, TYPE_MASK, &[abi::SOCK_PACKET], |program| program.finish(Action::Notify));
+        program.if_argument(1, TYPE_MASK, &[abi::SOCK_PACKET], |program| program.finish(tcp));
         // SCTP and DCCP.
         program.finish(Action::Errno(libc::ESOCKTNOSUPPORT));
     });
@@ -253,12 +246,14 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_engine_traps_no_call_of_a_connection() {
+    fn the_kernel_engine_traps_no_socket_call() {
         let action = |number, [a, b, c]: [i32; 3]| {
             kernel_filter().evaluate(ARCH_X86_64, number, [a, b, c, 0, 0, 0].map(|n| n as u64))
         };
         assert_eq!(action(libc::SYS_socket, [libc::AF_INET6, libc::SOCK_STREAM, 0]), ALLOW);
         let calls = [
+            libc::SYS_bind,
+            libc::SYS_listen,
             libc::SYS_connect,
             libc::SYS_accept4,
             libc::SYS_getsockname,
@@ -327,9 +322,7 @@ mod tests {
 
     #[test]
     fn async_io_and_other_abis_cannot_bypass_the_filter() {
-        for number in abi::ASYNC_IO_SETUP_CALLS {
-            assert_eq!(action(number, &[8]), NOTIFY, "{number}");
-        }
+        assert_eq!(action(libc::SYS_io_uring_setup, &[8]), NOTIFY);
         assert_eq!(action(libc::SYS_io_uring_enter, &[8]), errno(libc::ENOSYS));
         let x32_socket = filter().evaluate(ARCH_X86_64, libc::SYS_socket | i64::from(X32_BIT), [2, 1, 0, 0, 0, 0]);
         assert_eq!(x32_socket, errno(libc::ENOSYS));

@@ -2,15 +2,13 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `path` | carries the packets, past the pump |
+//! | `path`, `translations` | carry the packets, past the pump |
 //! | `cookies` | makes SYN cookies independent of the node |
 //! | `descriptors`, `decode`, `describe` | find and read the sockets |
 //! | `dump`, `restore` | the two conversions |
 //! | `progress`, `offsets` | update a socket that was restored early, in place of those |
 //! | `obstacles` | finds the state that they can't convert |
 //! | `queues` | copies queued data before the pause |
-//! | `unsent` | keeps the send queues of slow clients short |
-//! | `trapped` | finds the socket of a trapped call |
 //! | `takeover` | passes the listeners' ports to a new version of the job |
 //!
 //! The pump still has a bridge and a stack, both without sockets. They serve the remaining trapped calls, ICMP and fragments, and
@@ -28,13 +26,12 @@ pub(crate) mod progress;
 mod queues;
 mod restore;
 pub(crate) mod takeover;
-mod trapped;
-mod unsent;
+mod translations;
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::IpAddr;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -43,13 +40,13 @@ use netstack::portable::Connection;
 use netstack::{Instant, QueueId, Stack};
 use rustc_hash::{FxHashMap, FxHashSet};
 use sys::namespaces::netns::NetNamespace;
-use sys::net::kernel_tcp::{Inspector, Loopback};
+use sys::net::kernel_tcp::{Inspector, Loopback, UnsentLimit, handshake_function};
+use sys::net::netlink::Netlink;
 
 use self::cookies::Cookies;
 use self::descriptors::Descriptors;
 use self::offsets::Offsets;
 use self::path::{Mode, Path, Selector};
-use self::trapped::NamespaceCookie;
 use crate::bridge::Scan;
 use crate::error::NetError;
 use crate::eth0::namespace;
@@ -61,7 +58,7 @@ pub(crate) struct KernelTcp {
     offsets: Offsets,
     inspector: Inspector,
     loopback: Loopback,
-    namespace: NamespaceCookie,
+    unsent_limit: Option<UnsentLimit>,
     /// The PID of the job's init.
     pub(crate) init: Option<i32>,
     /// The job's UID.
@@ -112,24 +109,20 @@ impl KernelTcp {
             // A repaired socket would ignore the congestion marks that it has promised to echo.
             std::fs::write("/proc/sys/net/ipv4/tcp_ecn", "0")?;
             let orphan_retries = File::create("/proc/sys/net/ipv4/tcp_orphan_retries")?;
-            Ok((
-                Inspector::new()?,
-                Loopback::attach()?,
-                Cookies::attach()?,
-                NamespaceCookie::current()?,
-                orphan_retries,
-            ))
+            let (function, eth0) = (handshake_function()?, Netlink::open()?.link("eth0")?.index);
+            Ok((Inspector::new()?, Loopback::attach(function, &[eth0])?, Cookies::attach(function)?, orphan_retries))
         });
-        let (inspector, loopback, cookies, namespace, orphan_retries) =
+        let (inspector, loopback, cookies, orphan_retries) =
             inside.map_err(NetError::io("start the kernel TCP engine"))?;
         loopback.set_blocked(true);
+        let must_replay = loopback.injector().must_replay();
         let engine = KernelTcp {
             path,
             cookies,
-            offsets: Offsets::default(),
+            offsets: Offsets::new(must_replay),
             inspector,
             loopback,
-            namespace,
+            unsent_limit: None,
             init: None,
             user,
             descriptors: Arc::default(),
@@ -148,6 +141,17 @@ impl KernelTcp {
         Ok((engine, tap))
     }
 
+    /// Keeps the send queues of the listeners short that the processes of a cgroup open once the job runs.
+    pub(crate) fn limit_unsent_data(&mut self, cgroup: BorrowedFd<'_>) -> io::Result<()> {
+        self.unsent_limit = Some(self.inspector.limit_unsent_data(cgroup)?);
+        Ok(())
+    }
+
+    /// Attaches the programs that replayed handshakes need, which takes too long for the pause.
+    pub(crate) fn expect_arrival(&mut self) -> io::Result<()> {
+        if self.loopback.injector().must_replay() { self.offsets.prepare() } else { Ok(()) }
+    }
+
     /// Stops all TCP traffic. Packets from and to the node queue for the pump.
     pub(crate) fn park(&self) {
         self.path.set_mode(Mode::Pump);
@@ -158,6 +162,7 @@ impl KernelTcp {
     pub(crate) fn unpark(&mut self) {
         self.path.set_mode(Mode::Pump);
         self.loopback.set_blocked(false);
+        self.unsent_limit.iter().for_each(UnsentLimit::turn_on);
         self.spent = None;
     }
 
@@ -190,7 +195,7 @@ impl KernelTcp {
     pub(crate) fn adopt_handshake(&mut self, stack: &mut Stack) -> bool {
         let Some(connection) = stack.poll_handshake() else { return true };
         // As on Linux, the peer or the SYN-ACK timer tries again if the accept queue is full.
-        let result = restore::connection::enqueue(&self.loopback.injector(), &connection);
+        let result = self.enqueue(connection.clone());
         if result.is_err_and(|error| error.kind() != io::ErrorKind::ConnectionRefused) {
             return false;
         }
@@ -198,6 +203,25 @@ impl KernelTcp {
         self.path.remove(Selector::Handshake(connection.local.port(), connection.remote));
         self.handshakes = self.handshakes.saturating_sub(1);
         true
+    }
+
+    /// Gives the kernel the connections whose SYN cookies it can't accept.
+    pub(crate) fn adopt_cookies(&mut self) {
+        for connection in self.cookies.take_handshakes() {
+            let number = connection.snd_una;
+            if self.cookies.is_pending(number) {
+                // The peer tries again if this fails.
+                drop(self.enqueue(connection));
+                self.cookies.settle(number);
+            }
+        }
+    }
+
+    fn enqueue(&mut self, mut connection: Connection) -> io::Result<()> {
+        if self.offsets.is_full() {
+            self.offsets.retain(&self.inspector.sockets()?.iter().map(|it| (it.local.port(), it.remote)).collect());
+        }
+        restore::accept_queue::enqueue(&self.loopback.injector(), &mut self.offsets, &mut connection)
     }
 
     /// Returns the flows of failed handshakes to the shortcut, once they are half of all.

@@ -10,8 +10,11 @@
 //! RCV.NXT                    300            700      400
 //! ```
 //!
+//! A [replayed handshake](super::restore::accept_queue) also needs an offset of the timestamps and another window scale, and may
+//! be on `lo`.
+//!
 //! An entry outlives its socket, because TIME-WAIT needs it too. The programs remove it when a new connection with the same
-//! addresses begins. Images and injected segments never pass `eth0`: a dump adds the offsets, and a restore subtracts them.
+//! addresses begins. Images and injected segments aren't translated: a dump adds the offsets, and a restore subtracts them.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,26 +23,35 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use netstack::State;
 use netstack::portable::Connection;
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use sys::bpf_loader;
-use sys::net::ebpf::{Link, Map, Object, Shared};
-use sys::net::netlink::Netlink;
+use sys::net::ebpf::{Map, Object, Shared};
+use sys::net::netlink::{Netlink, TcHook};
+use sys::net::tc::Attachment;
+use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use super::path::{KEY_LEN, flow_key};
+use super::translations::{KEY_LEN, flow_key};
 
 /// The size of the programs' table. Further connections are rebuilt.
 pub(super) const CAPACITY: usize = 1 << 16;
 
 /// The peer's numbers minus the socket's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
 pub(super) struct Offset {
     pub send: u32,
     pub receive: u32,
+    /// That of the socket's timestamps.
+    pub clock: u32,
+    /// The socket's window scale and the one that the peer knows, or two equal numbers.
+    pub scales: [u16; 2],
 }
 
 /// The offsets of a job's connections. Without any, no program is attached.
 #[derive(Debug, Default)]
 pub(super) struct Offsets {
+    /// Whether connections within the job may need offsets too.
+    has_loopback: bool,
     programs: Option<Programs>,
     /// A copy of their table, by local port and remote address.
     entries: FxHashMap<(u16, SocketAddr), Offset>,
@@ -51,30 +63,49 @@ pub(super) struct Offsets {
 struct Programs {
     removals: Shared<AtomicU32>,
     table: Map<KEY_LEN>,
-    _links: Vec<Link>,
+    attachments: Vec<Attachment>,
 }
 
 impl Offsets {
+    pub fn new(has_loopback: bool) -> Offsets {
+        Offsets { has_loopback, ..Offsets::default() }
+    }
+
     /// Attaches the programs in the caller's network namespace, which takes too long for the pause.
     pub fn prepare(&mut self) -> io::Result<()> {
         if self.programs.is_none() {
-            let (device, (object, mut programs)) = (Netlink::open()?.link("eth0")?.index, Programs::load()?);
-            programs._links = vec![
-                object.classifier("incoming")?.attach_to_ingress(device)?,
-                object.classifier("outgoing")?.attach_to_egress(device)?,
-            ];
+            let (mut netlink, (object, mut programs)) = (Netlink::open()?, Programs::load()?);
+            let hooks =
+                [(object.classifier("incoming")?, TcHook::Ingress), (object.classifier("outgoing")?, TcHook::Egress)];
+            for name in ["eth0"].into_iter().chain(self.has_loopback.then_some("lo")) {
+                for (program, hook) in &hooks {
+                    programs.attachments.push(Attachment::new(program, *hook, netlink.link(name)?.index)?);
+                }
+            }
             self.programs = Some(programs);
         }
         Ok(())
     }
 
     pub fn insert(&mut self, local: SocketAddr, remote: SocketAddr, offset: Offset) -> io::Result<()> {
-        if offset != (Offset { send: 0, receive: 0 }) {
-            let table = &self.programs.as_ref().ok_or(io::ErrorKind::Unsupported)?.table;
-            table.insert(&flow_key(local.port(), remote), zerocopy::transmute!([offset.send, offset.receive]))?;
+        if offset != Offset::default() {
+            self.prepare()?;
+            self.programs.iter().try_for_each(|it| it.table.insert(&flow_key(local.port(), remote), offset))?;
             self.entries.insert((local.port(), remote), offset);
         }
         Ok(())
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.entries.len() >= CAPACITY
+    }
+
+    /// Removes the entries of all connections but these, which are given by their local ports and remote addresses.
+    pub fn retain(&mut self, open: &FxHashSet<(u16, SocketAddr)>) {
+        for ((port, remote), _) in self.entries.extract_if(|flow, _| !open.contains(flow)) {
+            // The programs may have removed it.
+            self.programs.iter().for_each(|programs| drop(programs.table.remove(&flow_key(port, remote))));
+        }
     }
 
     /// Detaches the programs unless a connection needs them.
@@ -90,7 +121,7 @@ impl Offsets {
         let Some(Programs { removals, table, .. }) = &self.programs else { return };
         let removals = removals.load(SeqCst);
         if std::mem::replace(&mut self.removals, removals) != removals {
-            self.entries.retain(|&(port, remote), _| table.contains(&flow_key(port, remote)));
+            self.entries.retain(|&(port, remote), _| table.get::<Offset>(&flow_key(port, remote)).is_some());
         }
     }
 
@@ -100,6 +131,13 @@ impl Offsets {
         if let Some(offset) = self.entries.get(&(connection.local.port(), connection.remote)).filter(|_| !is_new) {
             connection.snd_una = connection.snd_una.wrapping_add(offset.send);
             connection.rcv_nxt = connection.rcv_nxt.wrapping_add(offset.receive);
+            connection.timestamps = connection.timestamps.map(|(recent, own)| (recent, own.wrapping_add(offset.clock)));
+            if let (Some((_, scale)), [own, known]) = (&mut connection.scales, offset.scales)
+                && own != known
+            {
+                *scale = known as u8;
+                connection.rcv_wnd = connection.rcv_wnd.min(u32::from(u16::MAX) << known);
+            }
         }
     }
 }
@@ -109,7 +147,7 @@ impl Programs {
         let removals = Shared::new()?;
         let object = bpf_loader!("offsets").share("control", &removals).load()?;
         let table = object.map("table")?;
-        Ok((object, Programs { removals, table, _links: Vec::new() }))
+        Ok((object, Programs { removals, table, attachments: Vec::new() }))
     }
 }
 
@@ -121,7 +159,7 @@ mod tests {
     use crate::samples::*;
 
     /// Both wrap around.
-    const OFFSET: Offset = Offset { send: 0xfff0_1234, receive: 0x0001_8765 };
+    const OFFSET: Offset = Offset { send: 0xfff0_1234, receive: 0x0001_8765, clock: 0, scales: [0; 2] };
     const RST: u8 = 0x04;
 
     /// A segment with these numbers, and with two SACK blocks after the acknowledgment, which follow `before`.
@@ -172,6 +210,25 @@ mod tests {
             }
             offsets.refresh();
             assert!(offsets.entries.is_empty());
+        }
+    }
+
+    #[test]
+    fn timestamps_and_windows_are_those_that_the_peer_knows() {
+        let (job, client) = (own(false), peer(1, false));
+        let (object, mut offsets) = loaded(job, client);
+        let run = |name, frame: &[u8]| run_on_frame(object.classifier(name).unwrap(), frame, 0).unwrap().1;
+        let segment = |from, to, clocks: [u32; 2], window: u16| {
+            let mut bytes = syn(from, to, &[&[1, 1, 8, 10], clocks.map(u32::to_be_bytes).as_flattened()].concat());
+            let at = tcp_offset(&bytes);
+            bytes[at + 13] = ACK;
+            bytes[at + 14..at + 16].copy_from_slice(&window.to_be_bytes());
+            framed([2; 6], &with_checksums(bytes))
+        };
+        for (scales, own, known) in [([7, 10], 807, 100), ([10, 7], 100, 800), ([10, 0], 100, u16::MAX)] {
+            offsets.insert(job, client, Offset { clock: u32::MAX - 4, scales, ..Offset::default() }).unwrap();
+            assert_eq!(run("outgoing", &segment(job, client, [20, 7], own)), segment(job, client, [15, 7], known));
+            assert_eq!(run("incoming", &segment(client, job, [8, 15], 9)), segment(client, job, [8, 20], 9));
         }
     }
 

@@ -16,26 +16,19 @@ use std::sync::atomic::Ordering::SeqCst;
 use api::GatewayId;
 use rustc_hash::FxHashMap;
 use sys::bpf_loader;
-use sys::net::ebpf::{Address, Link, Map, Object, Shared};
-use sys::net::netlink::Netlink;
+use sys::net::ebpf::{Address, Map, Object, Shared};
+use sys::net::netlink::{Netlink, TcHook};
+use sys::net::tc::Attachment;
 use sys::net::tun::Tap;
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::FromBytes;
 
+use super::translations::{Form, KEY_LEN, Translations, flow_key};
 use crate::resolver::RESOLVER;
 
 /// The TAP device holds the first packets of all connections until the commit.
 const QUEUE_PACKETS: u32 = 16_384;
-pub(super) const KEY_LEN: usize = size_of::<Key>();
 
-/// The types of bpf/kernel_path.bpf.c.
-#[derive(IntoBytes)]
-#[repr(C)]
-struct Key {
-    remote: Address,
-    remote_port: u16,
-    local_port: u16,
-}
-
+/// `control` of bpf/kernel_path.bpf.c.
 #[derive(Debug, FromBytes)]
 #[repr(C)]
 struct Control {
@@ -48,6 +41,7 @@ struct Control {
     gateway_device: AtomicU32,
     /// The number of exceptions of each [`Selector`].
     counts: [AtomicU32; 5],
+    has_translations: AtomicU32,
 }
 
 /// The route of the job's TCP packets. All others always pass the pump.
@@ -90,13 +84,6 @@ impl Selector {
     }
 }
 
-/// The key of a connection with this local port in the programs' tables.
-pub(super) fn flow_key(port: u16, remote: SocketAddr) -> [u8; KEY_LEN] {
-    let key =
-        Key { remote: remote.ip().to_canonical().into(), remote_port: remote.port().to_be(), local_port: port.to_be() };
-    zerocopy::transmute!(key)
-}
-
 /// The devices and programs.
 #[derive(Debug)]
 pub(crate) struct Path {
@@ -107,9 +94,10 @@ pub(crate) struct Path {
     /// The value is a gateway's MAC address, or 0 for the pump.
     map: Map<KEY_LEN>,
     exceptions: FxHashMap<Selector, Option<GatewayId>>,
-    /// The map lacks an exception, so the shortcut is unusable until they are replaced.
+    translations: Translations,
+    /// A map lacks an entry, so the shortcut is unusable until they are replaced.
     has_overflowed: bool,
-    links: Vec<Link>,
+    links: Vec<Attachment>,
 }
 
 impl Path {
@@ -132,12 +120,14 @@ impl Path {
         let [tun, veth, tap] =
             [netlink.link(tun_name)?, netlink.link(&names[0])?, netlink.link(&names[1])?].map(|link| link.index);
         let object = load(&shared, [tun, veth, tap], (addresses, hardware_address), mtu)?;
-        let (map, exceptions) = (object.map("exceptions")?, FxHashMap::default());
-        let mut path = Path { netlink, veth, shared, map, exceptions, has_overflowed: false, links: Vec::new() };
+        let (map, exceptions, translations) =
+            (object.map("exceptions")?, FxHashMap::default(), Translations::of(&object)?);
+        let mut path =
+            Path { netlink, veth, shared, map, exceptions, translations, has_overflowed: false, links: Vec::new() };
         path.links = vec![
-            object.classifier("outgoing")?.attach_to_ingress(veth)?,
-            object.classifier("incoming")?.attach_to_egress(tun)?,
-            object.classifier("from_pump")?.attach_to_ingress(tap)?,
+            Attachment::new(&object.classifier("outgoing")?, TcHook::Ingress, veth)?,
+            Attachment::new(&object.classifier("incoming")?, TcHook::Egress, tun)?,
+            Attachment::new(&object.classifier("from_pump")?, TcHook::Ingress, tap)?,
         ];
         for (name, index) in names.iter().zip([veth, tap]) {
             // This fails on a kernel without IPv6.
@@ -158,14 +148,36 @@ impl Path {
         self.shared.checks_outgoing_syns.store(outgoing.into(), SeqCst);
     }
 
-    /// Replaces all exceptions but the handshakes.
-    pub(crate) fn set_exceptions(&mut self, wanted: FxHashMap<Selector, Option<GatewayId>>) {
+    /// Replaces all translations, and all exceptions but the handshakes.
+    pub(crate) fn set_exceptions(
+        &mut self,
+        wanted: FxHashMap<Selector, Option<GatewayId>>,
+        translations: FxHashMap<Form, Form>,
+    ) {
         let has_gateways = wanted.values().any(Option::is_some);
         let device = has_gateways.then(|| self.netlink.link(api::GATEWAY_DEVICE).ok()).flatten();
         self.has_overflowed = device.is_none() && has_gateways;
         self.shared.gateway_device.store(device.map_or(0, |device| device.index), SeqCst);
         self.retain(|selector| matches!(selector, Selector::Handshake(..)) || wanted.contains_key(selector));
         wanted.into_iter().for_each(|(selector, gateway)| self.add(selector, gateway));
+        self.translations.retain(&translations);
+        translations.into_iter().for_each(|(inner, outer)| self.translate(inner, outer));
+    }
+
+    /// Sets the form that a connection has on the network, to which the exceptions apply.
+    pub(crate) fn translate(&mut self, inner: Form, outer: Form) {
+        if inner == outer {
+            return self.translations.remove(inner);
+        }
+        self.shared.has_translations.store(1, SeqCst);
+        if self.translations.insert(inner, outer).is_err() {
+            self.overflow();
+        }
+    }
+
+    fn overflow(&mut self) {
+        self.has_overflowed = true;
+        self.shared.mode.fetch_min(Mode::Pump as u32, SeqCst);
     }
 
     /// Sends packets through a gateway, or else to the pump.
@@ -176,8 +188,7 @@ impl Path {
         let ((count, key), mut value) = (selector.encode(), [0; 8]);
         value[..6].copy_from_slice(&gateway.map(GatewayId::mac_address).unwrap_or_default());
         if self.map.insert(&key, u64::from_ne_bytes(value)).is_err() {
-            self.has_overflowed = true;
-            self.shared.mode.fetch_min(Mode::Pump as u32, SeqCst);
+            self.overflow();
         } else if self.exceptions.insert(selector, gateway).is_none() {
             self.shared.counts[count].fetch_add(1, SeqCst);
         }
@@ -241,7 +252,17 @@ mod tests {
                 ["incoming", "outgoing", "from_pump"].map(|name| object.classifier(name).unwrap());
             let (netlink, map, exceptions) =
                 (Netlink::open().unwrap(), object.map("exceptions").unwrap(), Default::default());
-            let mut path = Path { netlink, veth: 0, shared, map, exceptions, has_overflowed: false, links: Vec::new() };
+            let translations = Translations::of(&object).unwrap();
+            let mut path = Path {
+                netlink,
+                veth: 0,
+                shared,
+                map,
+                exceptions,
+                translations,
+                has_overflowed: false,
+                links: Vec::new(),
+            };
             let (request, response) = (packet(client, job, ACK), frame(job, client, ACK));
             assert_eq!([verdict(&incoming, &request), verdict(&outgoing, &response)], [TC_ACT_UNSPEC, TC_ACT_SHOT]);
             assert_eq!(verdict(&from_pump, &framed([4; 6], &request)), TC_ACT_REDIRECT);
@@ -253,6 +274,16 @@ mod tests {
             path.add(Selector::Handshake(job.port(), client), None);
             assert_eq!(verdict(&incoming, &request), TC_ACT_UNSPEC);
             path.retain(|_| false);
+
+            let (service, own_port) = (SocketAddr::new(peer(9, v6).ip(), 443), SocketAddr::new(job.ip(), 20_000));
+            path.translate((own_port.port(), service), (job.port(), client));
+            let summed = |from, to| with_checksums(packet(from, to, ACK));
+            let sent = run_on_frame(&outgoing, &framed([0; 6], &summed(own_port, service)), 0).unwrap().1;
+            assert_eq!(sent, framed([0; 6], &summed(job, client)));
+            let received = run_on_frame(&incoming, &summed(client, job), 0).unwrap().1;
+            assert_eq!(received, framed([4; 6], &summed(service, own_port)));
+            path.set_exceptions(Default::default(), Default::default());
+            assert_eq!(run_on_frame(&incoming, &request, 0).unwrap().1, framed([4; 6], &request));
 
             // The narrowest selector wins.
             for (node, selector) in

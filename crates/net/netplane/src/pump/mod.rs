@@ -70,6 +70,7 @@ const TOKEN_MULTICAST: u64 = u64::MAX - 5;
 const TOKEN_WORKERS: u64 = u64::MAX - 6;
 const TOKEN_OPTIONS: u64 = u64::MAX - 7;
 const TOKEN_TAKEOVER: u64 = u64::MAX - 8;
+const TOKEN_COOKIES: u64 = u64::MAX - 9;
 /// First epoll token for a home's relay connections. It is above all socket keys.
 const TOKEN_RELAYS: u64 = 1 << 62;
 
@@ -234,6 +235,7 @@ impl Pump {
         if let (Some(kernel), Some(stack)) = (&mut kernel, bridge.stack.as_here()) {
             stack.set_foreign_tcp();
             kernel.cookies.adopt(stack, clock.now());
+            epoll.add(kernel.cookies.as_fd(), TOKEN_COOKIES, Interest::IN).map_err(watch("watch the SYN cookies"))?;
             kernel.init = config.init_pid;
             kernel.unpark();
         }
@@ -343,7 +345,8 @@ impl Pump {
             TOKEN_MULTICAST => self.forwarder.iter_mut().for_each(|forwarder| forwarder.groups.readable = true),
             TOKEN_LISTENER => self.note_listener(ready),
             TOKEN_COMMAND | TOKEN_OPTIONS => {}
-            TOKEN_TAKEOVER => self.takeover.iter().for_each(Takeover::admit_local_clients),
+            TOKEN_TAKEOVER => self.takeover.iter_mut().for_each(Takeover::admit_local_clients),
+            TOKEN_COOKIES => self.kernel.iter_mut().for_each(KernelTcp::adopt_cookies),
             TOKEN_WORKERS => self.workers.note_reports(),
             TOKEN_HOME => {
                 if let Some(remote) = self.bridge.stack.as_remote() {
@@ -410,10 +413,7 @@ impl Pump {
             // syscall.
             self.calls_waiting = false;
             self.serve(now);
-            self.bridge.handle_next_call(|seccomp, call| {
-                self.kernel.iter().for_each(|kernel| kernel.limit_unsent_data(call));
-                self.takeover.as_mut().is_some_and(|it| it.handle_call(seccomp, call))
-            });
+            self.bridge.handle_next_call();
         }
         self.is_flooded |= self.edge.release_held(now) && self.kernel.is_none();
         self.receive_returned();

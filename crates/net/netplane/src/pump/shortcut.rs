@@ -22,7 +22,9 @@ pub(super) fn note_outgoing(
     now: Instant,
 ) -> bool {
     match edge.route_opening(packet, now) {
-        Some(Opening::Plain((port, remote), gateway)) => {
+        Some(Opening::Leaving { inner, outer: outer @ (port, remote), gateway }) => {
+            kernel.path.remove(Selector::Rewritten(inner.0, inner.1));
+            kernel.path.translate(inner, outer);
             kernel.path.remove(Selector::Rewritten(port, remote));
             match gateway {
                 None => kernel.path.remove(Selector::Flow(port, remote)),
@@ -31,6 +33,7 @@ pub(super) fn note_outgoing(
         }
         Some(Opening::Rewritten(forms)) => {
             for (port, remote) in forms {
+                kernel.path.translate((port, remote), (port, remote));
                 kernel.path.remove(Selector::Flow(port, remote));
                 kernel.path.add(Selector::Rewritten(port, remote), None);
             }
@@ -52,7 +55,7 @@ impl Pump {
         let flows = flows.map(|((port, remote), id)| (Selector::Flow(port, remote), id));
         let gateways = hosts.chain(ports).chain(flows).map(|(selector, id)| (selector, Some(id)));
         let rewritten = rewritten.iter().map(|(port, remote)| (Selector::Rewritten(*port, *remote), None));
-        kernel.path.set_exceptions(gateways.chain(rewritten).collect());
+        kernel.path.set_exceptions(gateways.chain(rewritten).collect(), self.edge.readdressed_flows().collect());
         kernel.path.set_checks_syns(self.edge.checks_incoming_syns(), self.edge.checks_outgoing_syns());
     }
 

@@ -416,7 +416,7 @@ impl Driver {
         }
         let Some(tree) = &mut self.tree else { return gone() };
         let offer = match files::offer(&self.job, tree) {
-            Ok(offer) => checkpoint::Offer { clocks: self.clocks, ..offer },
+            Ok(offer) => checkpoint::Offer { clocks: self.clocks, excludes_post_copy: !self.limits.post_copy, ..offer },
             Err(error) => return blocked(&error),
         };
         if let Err(obstacles) = self.locks.prepare(tree) {

@@ -181,10 +181,13 @@ pub(crate) fn wait_for_writer(file: &File) {
     let _ = rustix::fs::seek(file, SeekFrom::Data(i64::MAX.cast_unsigned()));
 }
 
-/// Waits for any write in progress, including a direct overwrite, which holds the inode lock only shared.
-pub(crate) fn wait_for_all_writers(file: &File) {
+/// Waits for any write in progress, including a direct overwrite, which holds the inode lock only shared. Returns `false`
+/// if an asynchronous one, which holds no lock, may be left.
+#[must_use]
+pub(crate) fn wait_for_all_writers(file: &File) -> bool {
     // The lock is taken exclusively before the attribute is found to be missing.
     let _ = rustix::fs::fremovexattr(file, c"trusted.migd.none");
+    !sys::file_internals::aio::may_have_requests(std::os::fd::AsFd::as_fd(file))
 }
 
 /// The first range of data at or after `at`; an empty one at the largest offset if there is none.

@@ -410,10 +410,8 @@ impl Mirror {
         let Some((file, mut status)) = self.open_file(pass, item)? else { return Ok(false) };
         let settled = Stamp::of(&status).filter(|_| !pass.is_last && status.is_settled(now));
         let is_tracked = !pass.is_last && self.tracker.is_some();
-        if settled.is_some() && status.holds_data() {
-            // The write that has set the `ctime` may have been slow.
-            content::wait_for_all_writers(&file);
-        }
+        // The write that has set the `ctime` may have been slow.
+        let settled = settled.filter(|_| !status.holds_data() || content::wait_for_all_writers(&file));
         if settled.is_some() || is_tracked {
             self.protection.protect(&file, &status).at(|| self.root.shown(&item.path))?;
         }

@@ -193,6 +193,13 @@ pub struct Mapping {
     pub name: Vec<u8>,
 }
 
+impl Mapping {
+    /// Whether it is a ring of io_setup(2).
+    pub fn is_aio_ring(&self) -> bool {
+        self.name == b"/[aio] (deleted)"
+    }
+}
+
 /// One mapping in `/proc/PID/smaps`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DetailedMapping {

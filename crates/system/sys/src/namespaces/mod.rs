@@ -146,7 +146,10 @@ pub fn unmount(mount_point: &Path) -> io::Result<()> {
 }
 
 /// A detached mount of this cgroup namespace's cgroup v2 root.
-pub(crate) fn root_cgroup() -> io::Result<OwnedFd> {
+///
+/// # Errors
+/// As fsmount(2).
+pub fn root_cgroup() -> io::Result<OwnedFd> {
     mount_detached(c"cgroup2")
 }
 

@@ -5,7 +5,7 @@
 //! | interfaces, addresses, routes, netfilter | [`netlink`], [`iptables`] |
 //! | TUN and TAP devices | [`tun`] |
 //! | packet sockets | [`packet`], [`capture`], [`multicast`]; ARP and NDP frames in [`neighbours`] |
-//! | eBPF | [`ebpf`], [`failed_sends`], [`intercept`], [`option_hook`] |
+//! | eBPF | [`ebpf`], [`tc`], [`failed_sends`], [`intercept`], [`option_hook`] |
 //! | the state of TCP sockets | [`kernel_tcp`] |
 //! | interface settings | [`steering`] (RPS), [`receive_offload`] (LRO) |
 
@@ -22,4 +22,5 @@ pub mod option_hook;
 pub mod packet;
 pub mod receive_offload;
 pub mod steering;
+pub mod tc;
 pub mod tun;

@@ -286,22 +286,26 @@ impl Tap {
         let length = i32::try_from(HEADER_LEN).expect("ten fits");
         // SAFETY: the kernel reads one int.
         check(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETVNETHDRSZ, &raw const length) })?;
-        // SAFETY: the request takes an integer.
-        let offload = |flags: u64| check(unsafe { libc::ioctl(fd.as_raw_fd(), TUNSETOFFLOAD, flags) });
-        // Before Linux 6.2, the kernel segments UDP itself.
-        offload(TUN_F_CSUM | TUN_F_USO4 | TUN_F_USO6).or_else(|_| offload(TUN_F_CSUM))?;
         let mut request = ifreq_named(name)?;
         request.ifr_ifru.ifru_hwaddr = hardware(hardware_address);
         // SAFETY: the kernel reads one `ifreq`.
         check(unsafe { libc::ioctl(fd.as_raw_fd(), libc::SIOCSIFHWADDR, &raw const request) })?;
-        Ok(Tap(fd))
+        let tap = Tap(fd);
+        tap.offload(0)?;
+        Ok(tap)
+    }
+
+    /// Offloads checksums, the segmentation of UDP, and `more`.
+    fn offload(&self, more: u64) -> io::Result<()> {
+        // SAFETY: the request takes an integer.
+        let set = |flags: u64| check(unsafe { libc::ioctl(self.0.as_raw_fd(), TUNSETOFFLOAD, TUN_F_CSUM | flags) });
+        // Before Linux 6.2, the kernel segments UDP itself.
+        set(more | TUN_F_USO4 | TUN_F_USO6).or_else(|_| set(more)).map(drop)
     }
 
     /// Lets the device also pass TCP packets that need segmentation.
     pub fn offload_tcp(&self) -> io::Result<()> {
-        let offloads = TUN_F_CSUM | TUN_F_USO4 | TUN_F_USO6 | TUN_F_TSO4 | TUN_F_TSO6;
-        // SAFETY: the request takes an integer.
-        check(unsafe { libc::ioctl(self.0.as_raw_fd(), TUNSETOFFLOAD, offloads) }).map(drop)
+        self.offload(TUN_F_TSO4 | TUN_F_TSO6)
     }
 
     /// The device's hardware address.

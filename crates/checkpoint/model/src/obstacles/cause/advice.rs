@@ -80,6 +80,7 @@ impl Cause {
             Cause::RootRemoved { .. } => ("root_removed", Restart),
             Cause::ForeignControllingTerminal => ("foreign_controlling_terminal", no_terminal()),
             Cause::ThreadBlocked { .. } => ("thread_blocked", Retry),
+            Cause::AioRequests => ("aio_requests", Retry),
             Cause::ChangedDuringCopy { .. } => ("changed_during_copy", Retry),
             Cause::InsideVdso => ("inside_vdso", Retry),
 

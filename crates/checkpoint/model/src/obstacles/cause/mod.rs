@@ -62,6 +62,8 @@ pub enum Cause {
     ForeignControllingTerminal,
     #[error("thread {thread} can't be stopped: it is blocked in the kernel in {function}")]
     ThreadBlocked { thread: u32, function: String },
+    #[error("it has a request of native asynchronous I/O that doesn't complete, such as IOCB_CMD_POLL")]
+    AioRequests,
     #[error("its {attribute} changed during pre-copy")]
     ChangedDuringCopy { attribute: ProcessAttribute },
     #[error("it was stopped in the middle of a vDSO function")]
@@ -307,7 +309,7 @@ pub enum UnsupportedMemory {
     ShadowStack,
     /// See memfd_secret(2).
     Secret,
-    /// The ring of io_setup(2).
+    /// The ring of io_setup(2), on a kernel whose structures can't be read.
     Aio,
     /// A ring of io_uring(7).
     IoUring,
@@ -328,7 +330,9 @@ impl UnsupportedMemory {
             UnsupportedMemory::Userfaultfd => "the program handles its own page faults (userfaultfd)",
             UnsupportedMemory::ShadowStack => "shadow stacks can't be restored",
             UnsupportedMemory::Secret => "secret memory (memfd_secret) can't be read from outside the process",
-            UnsupportedMemory::Aio => "asynchronous I/O (io_setup) keeps requests in the kernel that can't be migrated",
+            UnsupportedMemory::Aio => {
+                "asynchronous I/O (io_setup) keeps requests in the kernel, which doesn't show them"
+            }
             UnsupportedMemory::IoUring => "io_uring keeps requests in the kernel that can't be migrated",
             UnsupportedMemory::Uprobe => "a uprobe is set in the program",
             UnsupportedMemory::KernelObject => "memory of a kernel object that can't be restored",

@@ -271,6 +271,7 @@ pub(crate) fn process(
         // The caller fills these in.
         apparmor_labels: Default::default(),
         semaphore_adjustments: Vec::new(),
+        aio_rings: Vec::new(),
         unchanged_threads: Vec::new(),
     };
     // If the main thread has exited, `stat` is another's, which lacks the process's exit signal, name and start time.

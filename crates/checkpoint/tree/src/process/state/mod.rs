@@ -2,6 +2,7 @@
 //!
 //! | module | content |
 //! | --- | --- |
+//! | `aio` | contexts of io_setup(2) |
 //! | `interval_timers` | timers from setitimer(2) |
 //! | `ldt` | local descriptor tables |
 //! | `amx` | the permission for AMX, and room for its registers |
@@ -14,6 +15,7 @@
 //! | [`thread_settings`] | settings from prctl(2) and personality(2) |
 //! | `xstate` | floating-point and vector registers |
 
+pub(crate) mod aio;
 pub(crate) mod amx;
 pub(crate) mod interval_timers;
 pub(crate) mod ldt;

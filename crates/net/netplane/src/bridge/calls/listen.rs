@@ -13,6 +13,7 @@ use sys::process::seccomp::Notification;
 use sys::socket::unix::{self, Receive, Timeout};
 
 use super::connect::fill_up;
+use crate::bridge::fds::processes::file_system_user;
 use crate::bridge::native::WAKE_NATIVE;
 use crate::bridge::notify::{Reply, int, refusal, resource_errno};
 use crate::bridge::socket::{BridgeOptions, Connected, End, Ended, Listening, Phase, Socket, Waiter};
@@ -58,6 +59,8 @@ impl Bridge {
                 }
                 listens.map_err(errno)?;
                 let socket = self.sockets.get_mut(&key).ok_or(libc::EBADF)?;
+                // With the kernel engine, only a socket of the same owner can join its `SO_REUSEPORT` group.
+                socket.options.owner = socket.options.owner.or_else(|| file_system_user(call.thread));
                 let gone = Phase::Gone { local: None, ended: Ended::NotConnected };
                 if let Phase::Idle { id, end } = std::mem::replace(&mut socket.phase, gone) {
                     // A listener is never writable.

@@ -279,6 +279,11 @@ pub(in crate::bridge) fn has_capability(thread: i32, capability: u32) -> bool {
         .is_some_and(|mask| mask & (1 << capability) != 0)
 }
 
+/// The UID that owns the sockets which a thread creates.
+pub(in crate::bridge) fn file_system_user(thread: i32) -> Option<u32> {
+    status_field(thread, "Uid:")?.split_whitespace().last()?.parse().ok()
+}
+
 fn status_field(thread: i32, name: &str) -> Option<String> {
     let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
     status.lines().find_map(|line| line.strip_prefix(name)).map(|value| value.trim().to_owned())

@@ -32,7 +32,7 @@ const RECEIVE_BUFFER_DEFAULT: i32 = 131_072;
 /// The default maximum of `net.ipv4.tcp_wmem`.
 const SEND_BUFFER_TUNED_MAX: i32 = 4 << 20;
 /// The bits of SO_BUF_LOCK.
-pub(crate) const SEND_BUFFER_LOCK: i32 = 1;
+pub(super) const SEND_BUFFER_LOCK: i32 = 1;
 pub(in crate::bridge) const RECEIVE_BUFFER_LOCK: i32 = 2;
 /// The network interfaces of a job.
 const DEVICES: [&str; 2] = ["lo", "eth0"];

@@ -98,6 +98,7 @@ impl Early {
         let offset = Offset {
             send: connection.snd_una.wrapping_sub(snd_una),
             receive: connection.rcv_nxt.wrapping_sub(rcv_nxt),
+            ..Offset::default()
         };
         (connection.snd_una, connection.rcv_nxt) = (snd_una, rcv_nxt);
         let fd = self.fd.as_fd();

@@ -30,7 +30,6 @@ const WINDOW: u32 = 1 << 17;
 const RECEIVE_BUFFER: usize = 64 << 10;
 const RECEIVE_BUFFER_MAX: usize = 3 << 20;
 const SEND_BUFFER_MAX: usize = 2 << 20;
-const SEGMENT_BYTES: usize = 8 << 10;
 
 /// A socket and the connection that it gets.
 pub(super) struct Repair<'a> {
@@ -90,38 +89,8 @@ fn send(fd: BorrowedFd<'_>, mut bytes: &[u8], flags: MsgFlags) -> io::Result<()>
     Ok(())
 }
 
-/// Adds a connection to the accept queue of its listener.
-pub(in crate::kernel) fn enqueue(injector: &Injector<'_>, connection: &Connection) -> io::Result<()> {
-    let Connection { local, remote, snd_una, snd_wnd, unread, .. } = connection;
-    let mut seq = connection.first_unread();
-    let clocks = connection.timestamps.map(|(recent, own)| (recent, own.wrapping_add(1)));
-    let ack = connection.peer_segment(Content::Ack, seq, *snd_una, *snd_wnd);
-    injector.accept((*local, *remote), (connection.mss, connection.scales, connection.sack, clocks), &ack)?;
-    let (before, rest) = unread.bytes.split_at(unread.urgent.unwrap_or(unread.bytes.len()));
-    let data = |bytes| <[u8]>::chunks(bytes, SEGMENT_BYTES).map(|chunk| (Content::Data(chunk), chunk.len()));
-    let urgent = rest.split_first().map(|(byte, after)| [(Content::Urgent(*byte), 1)].into_iter().chain(data(after)));
-    let fin = connection.has_received_fin.then_some((Content::Fin, 1));
-    let reset = (connection.state == State::Closed).then_some((Content::Reset, 0));
-    for (content, len) in data(before).chain(urgent.into_iter().flatten()).chain(fin).chain(reset) {
-        injector.deliver((*local, *remote), &connection.peer_segment(content, seq, *snd_una, *snd_wnd))?;
-        seq = seq.wrapping_add(len as u32);
-    }
-    Ok(())
-}
-
-/// Makes a connection that [`enqueue`] has added send its window to the peer.
-///
-/// The socket has a larger window than the source advertised, and its ACKs so far were dropped. It would see no reason for a
-/// window update when the program reads, and a peer that knows a closed window would wait up to two minutes for its next probe.
-pub(super) fn advertise_window(injector: &Injector<'_>, connection: &Connection) -> io::Result<()> {
-    if connection.state == State::Closed || connection.unread.bytes.is_empty() && !connection.owes_ack {
-        return Ok(());
-    }
-    draw_ack(injector, connection, connection.snd_wnd)
-}
-
 /// Injects a keepalive probe.
-fn draw_ack(injector: &Injector<'_>, it: &Connection, snd_wnd: u32) -> io::Result<()> {
+pub(super) fn draw_ack(injector: &Injector<'_>, it: &Connection, snd_wnd: u32) -> io::Result<()> {
     let probe = it.peer_segment(Content::Ack, it.rcv_nxt.wrapping_sub(1), it.snd_una, snd_wnd);
     injector.deliver((it.local, it.remote), &probe)
 }

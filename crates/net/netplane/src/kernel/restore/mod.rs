@@ -2,8 +2,9 @@
 //!
 //! No segment leaves the node before the plane is resumed, so a target that fails or is aborted has affected no peer.
 
+pub(super) mod accept_queue;
 mod catch_up;
-pub(super) mod connection;
+mod connection;
 pub(super) mod early;
 mod early_queues;
 mod ports;
@@ -25,6 +26,7 @@ use sys::socket::{self, set_int_option};
 
 use self::connection::Repair;
 use self::ports::EphemeralPorts;
+use super::offsets::Offsets;
 use super::path::{Mode, Selector};
 use super::{KernelTcp, decode};
 use crate::bridge::options::kernel_options::SocketOptions;
@@ -70,8 +72,10 @@ impl KernelTcp {
             }
             Ok(rebuilt)
         };
-        let rebuilt = sockets.into_iter().map(rebuild).collect::<io::Result<Vec<_>>>()?;
-        rebuilt.iter().try_for_each(|it| it.rebuild(&injector).map_err(|error| it.explain(error)))?;
+        let mut rebuilt = sockets.into_iter().map(rebuild).collect::<io::Result<Vec<_>>>()?;
+        rebuilt
+            .iter_mut()
+            .try_for_each(|it| it.rebuild(&injector, &mut self.offsets).map_err(|error| it.explain(error)))?;
         self.verify(&rebuilt)?;
         for early in &mut unchanged {
             if let Some(connection) = early.socket.as_ref().and_then(|socket| self.caught_up.get_mut(&socket.key)) {
@@ -79,7 +83,6 @@ impl KernelTcp {
                 self.offsets.insert(connection.local, connection.remote, offset)?;
             }
         }
-        self.offsets.detach_if_unused();
         tracing::info!(
             early = unchanged.len(),
             caught_up = self.caught_up.len(),
@@ -89,7 +92,7 @@ impl KernelTcp {
         );
         let connected =
             rebuilt.iter().map(|it| &it.socket).chain(unchanged.iter().filter_map(|early| early.socket.as_deref()));
-        complete_local_handshakes(&mut stack, now, connected, &injector)?;
+        complete_local_handshakes(&mut stack, now, connected, (&injector, &mut self.offsets))?;
 
         self.path.set_mode(Mode::Pump);
         // Data for a local peer must not arrive while that is in repair mode.
@@ -124,6 +127,9 @@ impl KernelTcp {
         (self.early, self.early_queues, self.previewed, self.caught_up) = Default::default();
         stack.handshakes(now).for_each(|it| self.path.add(Selector::Handshake(it.local.port(), it.remote), None));
         self.handshakes = stack.connections_without_socket().0;
+        if self.handshakes == 0 || !injector.must_replay() {
+            self.offsets.detach_if_unused();
+        }
         Ok((stack, ends))
     }
 
@@ -258,25 +264,29 @@ impl Rebuilt {
         Ok(())
     }
 
-    fn rebuild(&self, injector: &Injector<'_>) -> io::Result<()> {
-        let Endpoint::Listener(_, _, queue) = &self.socket.endpoint else {
+    fn rebuild(&mut self, injector: &Injector<'_>, offsets: &mut Offsets) -> io::Result<()> {
+        let Endpoint::Listener(_, _, queue) = &mut self.socket.endpoint else {
             return self.repair(injector).map_or(Ok(()), |repair| repair.rebuild(self.socket.connect));
         };
-        let fd = self.fd.as_fd();
+        let (fd, options) = (self.fd.as_fd(), &self.socket.options);
         let usual = usize::try_from(socket::int_option(fd, libc::SOL_SOCKET, libc::SO_RCVBUF)? / 2).unwrap_or(0);
-        for connection in queue {
-            // A connection inherits its buffer's size.
-            let needed = 2 * connection.unread.bytes.len();
-            if needed > usual {
-                connection::resize(fd, libc::SO_RCVBUFFORCE, needed)?;
+        let needs_choice = options.tcp.reuse_port && !queue.is_empty();
+        let mut fill = || {
+            for connection in queue.iter_mut() {
+                // A connection inherits its buffer's size.
+                let needed = 2 * connection.unread.bytes.len();
+                if needed > usual {
+                    connection::resize(fd, libc::SO_RCVBUFFORCE, needed)?;
+                }
+                accept_queue::enqueue(injector, offsets, connection)?;
+                if needed > usual {
+                    connection::resize(fd, libc::SO_RCVBUFFORCE, usual)?;
+                    options.apply(fd)?;
+                }
             }
-            connection::enqueue(injector, connection)?;
-            if needed > usual {
-                connection::resize(fd, libc::SO_RCVBUFFORCE, usual)?;
-                self.socket.options.apply(fd)?;
-            }
-        }
-        Ok(())
+            Ok(())
+        };
+        if needs_choice { injector.with_listener(fd, fill) } else { fill() }
     }
 
     fn resume(&self, injector: &Injector<'_>) -> io::Result<()> {
@@ -285,7 +295,7 @@ impl Rebuilt {
             (Some(repair), _) => repair.resume().and_then(|()| options.apply(fd))?,
             (_, Endpoint::Listener(_, backlog, queue)) => {
                 socket::listen(fd, backlog.cast_signed())?;
-                queue.iter().try_for_each(|connection| connection::advertise_window(injector, connection))?;
+                queue.iter().try_for_each(|connection| accept_queue::advertise_window(injector, connection))?;
             }
             _ => set_reuse(fd, options.tcp.reuse_address)?,
         }
@@ -312,7 +322,7 @@ fn complete_local_handshakes<'a>(
     stack: &mut Stack,
     now: Instant,
     sockets: impl Iterator<Item = &'a ProgramSocket>,
-    injector: &Injector<'_>,
+    (injector, offsets): (&Injector<'_>, &mut Offsets),
 ) -> io::Result<()> {
     let is_local = |it: &Connection| it.remote.ip().is_loopback() || stack.config().addresses.contains(&it.remote.ip());
     let mut local: FxHashMap<_, _> =
@@ -327,7 +337,7 @@ fn complete_local_handshakes<'a>(
             && let Some(mut server) = local.remove(&(client.local, client.remote))
         {
             server.snd_wnd = client.rcv_wnd;
-            connection::enqueue(injector, &server)?;
+            accept_queue::enqueue(injector, offsets, &mut server)?;
         }
     }
     Ok(())

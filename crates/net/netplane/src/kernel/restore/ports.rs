@@ -1,11 +1,11 @@
 //! Gives a restored connection its local port.
 //!
 //! connect(2) shares an ephemeral port among connections to different peers, but skips every port that bind(2) has
-//! assigned. So a connection gets such a port from connect(2), through a range of one port.
+//! assigned. So a connection gets such a port from connect(2), through a range of one port. That needs Linux 6.3.
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use libc::{IPPROTO_IP, IPPROTO_TCP};
 use sys::socket::{self, int_option, set_int_option};
@@ -16,7 +16,7 @@ use crate::bridge::{Family, abi};
 pub(super) const REPAIR_ON: i32 = 1;
 const REPAIR_OFF_NO_WP: i32 = -1;
 
-/// The namespace's `net.ipv4.ip_local_port_range`.
+/// The ports that connect(2) can assign: the namespace's `net.ipv4.ip_local_port_range`, or none.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EphemeralPorts(u16, u16);
 
@@ -25,7 +25,9 @@ impl EphemeralPorts {
         let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
         let mut ports = text.split_whitespace().map_while(|port| port.parse().ok());
         let (first, last) = ports.next().zip(ports.next()).ok_or(io::ErrorKind::InvalidData)?;
-        Ok(EphemeralPorts(first, last))
+        let socket = socket::socket(libc::AF_INET, libc::SOCK_STREAM, 0)?;
+        let can_choose = int_option(socket.as_fd(), IPPROTO_IP, abi::IP_LOCAL_PORT_RANGE).is_ok();
+        Ok(if can_choose { EphemeralPorts(first, last) } else { EphemeralPorts(1, 0) })
     }
 
     /// Prepares a new socket for [`EphemeralPorts::connect`], and leaves it in repair mode.

@@ -19,7 +19,7 @@ use crate::bridge::sockaddr::{Family, Given, Purpose};
 pub(super) const SHARED: Reuse = Reuse { address: true, port: true };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::kernel) struct Binding {
+pub(super) struct Binding {
     pub address: SocketAddr,
     family: Family,
     is_v6_only: bool,
@@ -27,15 +27,10 @@ pub(in crate::kernel) struct Binding {
 
 impl Binding {
     pub fn of(socket: BorrowedFd<'_>) -> io::Result<Binding> {
-        Binding::requested(socket, &socket::local_address(socket)?)
-    }
-
-    /// The binding that bind(2) with this `sockaddr` would create.
-    pub fn requested(socket: BorrowedFd<'_>, address: &[u8]) -> io::Result<Binding> {
         let is_v6 = int_option(socket, SOL_SOCKET, libc::SO_DOMAIN)? == libc::AF_INET6;
         let family = if is_v6 { Family::V6 } else { Family::V4 };
         let is_v6_only = is_v6 && int_option(socket, IPPROTO_IPV6, libc::IPV6_V6ONLY)? != 0;
-        match family.decode(address, Purpose::Bind) {
+        match family.decode(&socket::local_address(socket)?, Purpose::Bind) {
             Ok(Given::Address(address)) => Ok(Binding { address, family, is_v6_only }),
             _ => Err(io::ErrorKind::InvalidInput.into()),
         }
@@ -54,11 +49,11 @@ impl Binding {
             && self.addresses().any(|a| other.addresses().any(|b| covers(a, b) || covers(b, a)))
     }
 
-    /// Whether a socket of this user could [`share`] the address.
+    /// Whether a socket of this user could bind the address if it were [`SHARED`].
     pub fn is_shareable(self, user: u32) -> io::Result<bool> {
         let socket = self.open()?;
-        let result = share(socket.as_fd(), user, || self.bind(socket.as_fd()));
-        Ok(!result.is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse))
+        share(socket.as_fd(), user)?;
+        Ok(!self.bind(socket.as_fd()).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse))
     }
 
     /// Clears the kernel's note that the port's sockets have `SO_REUSEPORT`, by binding one without it in repair mode.
@@ -81,8 +76,9 @@ impl Binding {
         if max_segment(model)? != max_segment(fd)? {
             set_int_option(fd, IPPROTO_TCP, libc::TCP_MAXSEG, max_segment(model)?)?;
         }
-        fchown(fd, Some(group), None)?;
-        share(fd, group, || self.bind(fd).and_then(|()| socket::listen(fd, i32::MAX)))?;
+        share(fd, group)?;
+        self.bind(fd)?;
+        socket::listen(fd, i32::MAX)?;
         Ok(holder)
     }
 
@@ -110,12 +106,10 @@ pub(super) fn owner(socket: BorrowedFd<'_>) -> io::Result<u32> {
     Ok(nix::sys::stat::fstat(socket)?.st_uid)
 }
 
-/// Runs `call`, which binds `socket` or makes it listen, while it is [`SHARED`] and belongs to `user`.
-pub(super) fn share(socket: BorrowedFd<'_>, user: u32, call: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-    let (own, original) = (owner(socket)?, reuse(socket)?);
+/// Lets a socket join the groups of a user.
+fn share(socket: BorrowedFd<'_>, user: u32) -> io::Result<()> {
     fchown(socket, Some(user), None)?;
-    let result = set_reuse(socket, SHARED).and_then(|()| call());
-    result.and(set_reuse(socket, original)).and(fchown(socket, Some(own), None))
+    set_reuse(socket, SHARED)
 }
 
 pub(super) fn reuse(socket: BorrowedFd<'_>) -> io::Result<Reuse> {

@@ -13,7 +13,7 @@ use netstack::{Party, Reuse};
 use sys::socket::tcp_diag::{self, States, TcpSocket};
 use sys::socket::{self, unix};
 
-use super::binding::{Binding, SHARED, owner, reuse, set_reuse, share};
+use super::binding::{Binding, SHARED, owner, reuse, set_reuse};
 use super::owners::Owners;
 use super::selector::{self, Key, Selector};
 
@@ -64,7 +64,7 @@ impl Listeners {
             let cause = "lacks SO_REUSEADDR, so its closed or waiting connections occupy the port";
             return Err(io::Error::other(format!("the listener on {binding} {cause}")));
         }
-        self.selector.attach()
+        self.selector.attach(self.old_ports.iter().copied())
     }
 
     /// Opens a holder for each address.
@@ -74,15 +74,16 @@ impl Listeners {
             if !self.of(Party::Neutral).any(|holder| holder.binding == binding)
                 && let Some(model) = open.duplicate(inode)
             {
-                let holder = self.with_shared_holders(|| binding.open_holder(model.as_fd()))?;
+                let holder = binding.open_holder(model.as_fd())?;
                 self.add(holder.as_fd(), Party::Neutral)?;
+                binding.addresses().for_each(|address| self.selector.remove_rivals(address));
                 self.holders.push(holder);
             }
         }
         Ok(())
     }
 
-    /// Forgets closed listeners, and adds those whose listen(2) began before the takeover.
+    /// Forgets closed listeners, and adds new ones.
     pub fn refresh(&mut self, owners: &Owners) -> io::Result<()> {
         let found = BTreeMap::from_iter(tcp_diag::list(States::LISTENING)?.iter().map(|it| (it.inode, it.queued)));
         let closed = Vec::from_iter(self.by_inode.extract_if(.., |inode, _| !found.contains_key(inode)));
@@ -99,11 +100,12 @@ impl Listeners {
                 heir.keys.extend(keys);
             }
         }
+        let new = LazyCell::new(|| owners.of(Party::New));
         for (inode, waiting) in found {
             if !self.by_inode.contains_key(&inode)
                 && let Some(socket) = open.duplicate(inode)
             {
-                self.add(socket.as_fd(), Party::Old)?;
+                self.add(socket.as_fd(), if new.contains(inode) { Party::New } else { Party::Old })?;
             }
             self.by_inode.entry(inode).and_modify(|listener| listener.waiting = waiting);
         }
@@ -127,35 +129,16 @@ impl Listeners {
         Ok(())
     }
 
-    /// Runs `call`, which gives `socket` this binding or makes it listen there, as if no other party used the port.
-    pub fn share(
-        &self,
-        socket: BorrowedFd<'_>,
-        party: Party,
-        binding: Binding,
-        call: impl FnOnce() -> io::Result<()>,
-    ) -> io::Result<()> {
-        if !self.old_ports.contains(&binding.address.port()) {
-            return call();
-        }
-        let (own, is_willing) = (owner(socket)?, reuse(socket)?.port);
-        let is_exclusive = |inode| self.altered.get(inode).is_some_and(|(_, reuse)| !reuse.port);
-        let mut rivals = self.by_inode.iter().filter(|(_, it)| it.party == party && it.binding.overlaps(binding));
-        if rivals.any(|(inode, it)| !is_willing || it.owner != own || is_exclusive(inode)) {
-            return Err(io::Error::from_raw_os_error(libc::EADDRINUSE));
-        }
-        let member = self.of(Party::Neutral).chain(self.by_inode.values()).find(|it| it.binding.overlaps(binding));
-        self.with_shared_holders(|| share(socket, member.map_or(own, |it| it.owner), call))
-    }
-
     /// Makes a listener selectable.
-    pub fn add(&mut self, socket: BorrowedFd<'_>, party: Party) -> io::Result<()> {
+    fn add(&mut self, socket: BorrowedFd<'_>, party: Party) -> io::Result<()> {
         let (inode, binding, owner) = (unix::inode(socket)?, Binding::of(socket)?, owner(socket)?);
         if socket::int_option(socket, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX)? != 0 {
             return Err(io::Error::other(format!("the listener on {binding} is bound to a network interface")));
         }
         if party != Party::Neutral && self.old_ports.contains(&binding.address.port()) {
-            self.altered.entry(inode).or_insert((binding, reuse(socket)?));
+            self.altered
+                .entry(inode)
+                .or_insert((binding, self.selector.former_reuse(socket).unwrap_or(reuse(socket)?)));
             set_reuse(socket, SHARED)?;
         }
         let is_free = |key: &Key| !self.of(party).any(|listener| listener.keys.contains(key));
@@ -190,10 +173,13 @@ impl Listeners {
 
     /// Passes the held connections on, and returns the job's sockets to their ordinary state.
     pub fn end(mut self, owners: &Owners) -> io::Result<()> {
+        // The failure has been reported as an obstacle.
+        let _ = self.refresh(owners);
         self.holders.clear();
         self.selector.detach();
         // A closed map releases its sockets only later.
         self.by_inode.values().flat_map(|listener| &listener.keys).for_each(|key| self.selector.remove(key));
+        self.by_inode.values().flat_map(|it| it.binding.addresses()).for_each(|it| self.selector.remove_rivals(it));
         let (open, mut ports) = (owners.all(), BTreeMap::new());
         for (socket, (binding, reuse)) in
             self.altered.iter().filter_map(|(inode, it)| Some((open.duplicate(*inode)?, *it)))
@@ -202,19 +188,12 @@ impl Listeners {
             binding.stop_sharing()?;
             ports.insert(binding.address.port(), reuse);
         }
-        // Connections inherit the options. Those that aren't accepted yet keep them.
+        // Connections inherit the options. Those that aren't accepted yet keep `SO_REUSEADDR`.
         let heir = |it: TcpSocket| Some((*ports.get(&it.local.port())?, open.duplicate(it.inode)?));
         tcp_diag::list(States::CONNECTED)?
             .into_iter()
             .filter_map(heir)
             .try_for_each(|(reuse, socket)| set_reuse(socket.as_fd(), reuse))
-    }
-
-    /// The holders otherwise lack `SO_REUSEPORT`, because their connections would keep it.
-    fn with_shared_holders<T>(&self, call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let set = |port| self.holders.iter().try_for_each(|holder| set_reuse(holder.as_fd(), Reuse { port, ..SHARED }));
-        let result = set(true).and_then(|()| call());
-        set(false).and(result)
     }
 
     /// An address that a new version couldn't bind.

@@ -9,8 +9,9 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use netstack::Party;
-use sys::net::ebpf::Link;
+use sys::net::netlink::TcHook;
 use sys::net::packet::FrameSocket;
+use sys::net::tc::Attachment;
 use sys::socket::{self, tcp_diag};
 
 use super::owners::Owners;
@@ -25,7 +26,7 @@ const FRAME_MAX: usize = 1 << 17;
 const QUEUE_BYTES: i32 = 4 << 20;
 
 pub(super) struct LocalClients {
-    link: Option<Link>,
+    link: Option<Attachment>,
     unmarked: FrameSocket,
 }
 
@@ -38,7 +39,7 @@ impl LocalClients {
     pub fn attach(selector: &Selector) -> io::Result<LocalClients> {
         let unmarked = FrameSocket::open_filtered(LOOPBACK, &selector.object.filter("unmarked_syns")?)?;
         socket::set_int_option(unmarked.as_fd(), libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, QUEUE_BYTES)?;
-        let link = selector.object.classifier("record_client")?.attach_to_ingress(LOOPBACK)?;
+        let link = Attachment::new(&selector.object.classifier("record_client")?, TcHook::Ingress, LOOPBACK)?;
         Ok(LocalClients { link: Some(link), unmarked })
     }
 

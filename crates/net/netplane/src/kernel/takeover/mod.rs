@@ -6,16 +6,14 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `selector` | the program that selects the listener for a new connection |
+//! | `selector` | the programs that share the ports, and select the listener for a new connection |
 //! | `listeners` | tracks the listeners and their parties |
-//! | `binding` | lets two versions listen on one address |
-//! | `calls` | executes the job's bind(2) and listen(2) |
+//! | `binding` | a listener's address, and the holders |
 //! | `local_clients` | finds the party of a connection from inside the job |
 //! | `owners` | finds the descriptors of sockets |
 //! | `probes` | tests whether the new version accepts connections |
 
-pub(super) mod binding;
-mod calls;
+mod binding;
 mod listeners;
 mod local_clients;
 mod owners;
@@ -29,10 +27,8 @@ use std::time::{Duration, Instant};
 
 use netstack::Party;
 use sys::fd::epoll::{Epoll, Interest};
-use sys::process::seccomp::{self, Notification};
 use sys::socket::tcp_diag::{self, States, TcpSocket};
 
-use self::calls::Calls;
 use self::listeners::Listeners;
 use self::local_clients::LocalClients;
 pub(crate) use self::local_clients::connect;
@@ -47,7 +43,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) struct Takeover {
     owners: Owners,
     listeners: Listeners,
-    calls: Calls,
     clients: LocalClients,
     probes: Probes,
     hold: bool,
@@ -79,13 +74,10 @@ impl Takeover {
         })
     }
 
-    /// Executes a trapped call if it concerns the takeover, and returns whether it did.
-    pub(crate) fn handle_call(&mut self, seccomp: &seccomp::Listener, call: &Notification) -> bool {
-        self.calls.handle(seccomp, call, &mut self.listeners, &self.owners)
-    }
-
     /// Lets the waiting connections from inside the job proceed.
-    pub(crate) fn admit_local_clients(&self) {
+    pub(crate) fn admit_local_clients(&mut self) {
+        // A program may connect to the listener that it has just opened. The next step reports a failure.
+        let _ = self.listeners.refresh(&self.owners);
         self.clients.admit(&self.owners);
     }
 
@@ -93,7 +85,6 @@ impl Takeover {
         let listeners = Listeners::new()?;
         Ok(Takeover {
             owners: Owners { lineage },
-            calls: Calls::new()?,
             clients: LocalClients::attach(&listeners.selector)?,
             listeners,
             probes: Probes::default(),

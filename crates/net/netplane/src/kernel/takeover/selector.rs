@@ -1,23 +1,27 @@
-//! The `sk_lookup` program that selects the listener for each new connection.
+//! The programs that let two versions bind one port, and that select the listener for each new connection.
 //!
-//! It tries the parties in the client's order of preference, and refuses the connection if none listens. The kernel removes
+//! A cgroup hook gives a socket that binds a port of the old version `SO_REUSEADDR` and `SO_REUSEPORT`. The `sk_lookup` program
+//! tries the parties in the client's order of preference, and refuses the connection if none listens. The kernel removes
 //! a closing listener from the map, so the next party takes its place without a gap.
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicU8, AtomicU32};
 
 use netstack::Party::{self, Neutral, New, Old};
-use sys::bpf_loader;
+use netstack::Reuse;
 use sys::net::ebpf::{Address, Link, Map, Object, Shared};
+use sys::{bpf_loader, socket};
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The index of the loopback interface in every namespace.
 pub(super) const LOOPBACK: u32 = 1;
 /// How many `SO_REUSEPORT` listeners of one party and address get connections.
 const LANES: u8 = 64;
+/// The parties under which the programs enter listeners themselves.
+const RIVALS: [u8; 2] = [4, 5];
 
 pub(super) type Key = [u8; size_of::<KeyFields>()];
 
@@ -36,10 +40,13 @@ struct KeyFields {
 struct Parties {
     preferences: [AtomicU32; 4],
     clients: [AtomicU8; 1 << u16::BITS],
+    is_shared: [AtomicU8; 1 << u16::BITS],
 }
 
 pub(super) struct Selector {
-    link: Option<Link>,
+    links: Vec<Link>,
+    /// By `SO_COOKIE`.
+    altered: Map<8>,
     listeners: Map<{ size_of::<Key>() }>,
     parties: Shared<Parties>,
     pub object: Object,
@@ -63,22 +70,49 @@ pub(super) fn keys(party: Party, address: SocketAddr) -> impl Iterator<Item = Ke
 impl Selector {
     pub fn new() -> io::Result<Selector> {
         let parties = Shared::new()?;
-        let object = bpf_loader!("takeover").share("parties", &parties).load()?;
-        let selector = Selector { link: None, listeners: object.map("listeners")?, parties, object };
+        let namespace = socket::namespace_cookie(socket::socket(libc::AF_INET, libc::SOCK_STREAM, 0)?.as_fd())?;
+        let object = bpf_loader!("takeover")
+            .set("namespace", namespace)
+            .set("v6_only_bit", sys::net::kernel_tcp::v6_only_bit()?)
+            .share("parties", &parties)
+            .load()?;
+        let (altered, listeners) = (object.map("altered")?, object.map("listeners")?);
+        let selector = Selector { links: Vec::new(), altered, listeners, parties, object };
         selector.prefer(New, &[New]);
         selector.prefer(Old, &[Old, Neutral]);
         selector.prefer(Neutral, &[Neutral, Old]);
         Ok(selector)
     }
 
-    /// From now on, only the inserted listeners get connections.
-    pub fn attach(&mut self) -> io::Result<()> {
-        self.link = Some(self.object.attach_to_socket_lookup("select_listener")?);
+    /// From now on, only the inserted listeners get connections, and these ports are shared.
+    pub fn attach(&mut self, ports: impl IntoIterator<Item = u16>) -> io::Result<()> {
+        ports.into_iter().for_each(|port| self.parties.is_shared[usize::from(port)].store(1, SeqCst));
+        // A job needn't have a cgroup of its own, so the programs recognize its sockets by their namespace.
+        let root = sys::namespaces::root_cgroup()?;
+        for name in ["share_port4", "share_port6", "follow_sockets"] {
+            self.links.push(self.object.attach_to_cgroup(name, root.as_fd())?);
+        }
+        self.links.push(self.object.attach_to_socket_lookup("select_listener")?);
         Ok(())
     }
 
     pub fn detach(&mut self) {
-        self.link = None;
+        self.links.clear();
+    }
+
+    /// The options that a socket had before it bound a shared port.
+    pub fn former_reuse(&self, socket: BorrowedFd<'_>) -> Option<Reuse> {
+        let cookie = socket::option(socket, libc::SOL_SOCKET, libc::SO_COOKIE).ok()?;
+        let [address, port] = self.altered.get::<[i32; 2]>(cookie.first_chunk()?)?.map(|value| value != 0);
+        Some(Reuse { address, port })
+    }
+
+    /// Removes the programs' own entries for an address.
+    pub fn remove_rivals(&self, address: SocketAddr) {
+        for party in RIVALS {
+            let fields = KeyFields { address: address.ip().into(), port: address.port(), party, lane: 0 };
+            self.remove(&zerocopy::transmute!(fields));
+        }
     }
 
     /// Prefers the new version.
@@ -88,7 +122,7 @@ impl Selector {
     }
 
     pub fn insert(&self, key: &Key, listener: BorrowedFd<'_>) -> io::Result<()> {
-        self.listeners.insert(key, listener.as_raw_fd().cast_unsigned().into())
+        self.listeners.insert(key, u64::from(listener.as_raw_fd().cast_unsigned()))
     }
 
     pub fn remove(&self, key: &Key) {
@@ -184,6 +218,24 @@ mod tests {
     }
 
     #[test]
+    fn one_more_listener_gets_a_shared_port() {
+        sys::namespaces::unshare(sys::namespaces::Namespaces::NETWORK).expect("this test needs root");
+        for host in [IpAddr::from([0; 4]), IpAddr::from([0_u16; 8])] {
+            let olds = [80, 81].map(|port| TcpListener::bind((host, port)).unwrap());
+            olds.iter().for_each(|old| rustix::net::sockopt::set_socket_reuseport(old, true).unwrap());
+            let mut selector = Selector::new().unwrap();
+            selector.attach([80]).unwrap();
+            let is_refused =
+                |port| TcpListener::bind((host, port)).is_err_and(|it| it.kind() == io::ErrorKind::AddrInUse);
+            let new = TcpListener::bind((host, 80)).unwrap();
+            assert_eq!(selector.former_reuse(new.as_fd()), Some(Reuse { address: true, port: false }));
+            assert!(is_refused(80) && is_refused(81));
+            drop(new);
+            assert!(!is_refused(80));
+        }
+    }
+
+    #[test]
     fn the_new_version_gets_connections_only_after_the_switch() {
         sys::namespaces::unshare(sys::namespaces::Namespaces::NETWORK).expect("this test needs root");
         let mut netlink = sys::net::netlink::Netlink::open().unwrap();
@@ -191,7 +243,7 @@ mod tests {
         for (bound, target) in [("0.0.0.0:80", "127.0.0.1:80"), ("[::1]:80", "[::1]:80")] {
             let (mut selector, listener) = (Selector::new().unwrap(), TcpListener::bind(bound).unwrap());
             selector.insert(&keys(New, bound.parse().unwrap()).next().unwrap(), listener.as_fd()).unwrap();
-            selector.attach().unwrap();
+            selector.attach([]).unwrap();
             assert_eq!(TcpStream::connect(target).unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
             selector.switch();
             TcpStream::connect(target).unwrap();

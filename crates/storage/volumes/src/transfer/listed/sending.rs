@@ -354,7 +354,7 @@ impl Listed {
         let mut is_settled =
             status.is_settled(now) && self.protection.is_possible(&file, &status).at(|| shown.clone())?;
         if is_open && !pass.is_last && (is_settled || tracker.is_some()) {
-            content::wait_for_all_writers(&file);
+            is_settled &= content::wait_for_all_writers(&file);
             self.protection.protect(&file, &status).at(|| shown.clone())?;
             // A write dirties its pages before it extends the file.
             content::wait_for_writer(&file);

@@ -4,23 +4,23 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use aya_obj::generated::bpf_cmd::{self, *};
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::syscall::{address, call, create, number};
 
-/// A map from keys of `N` bytes to 64-bit values. Sockets are inserted by descriptor, and leave when they close.
+/// A map from keys of `N` bytes. Sockets are inserted by their descriptors as `u64`, and leave when they close.
 #[derive(Debug)]
 pub struct Map<const N: usize>(pub(crate) RawMap);
 
 impl<const N: usize> Map<N> {
     /// Adds or replaces an entry. Fails with E2BIG if the map is full.
-    pub fn insert(&self, key: &[u8; N], value: u64) -> io::Result<()> {
+    pub fn insert(&self, key: &[u8; N], value: impl IntoBytes + Immutable) -> io::Result<()> {
         self.0.insert(key, value.as_bytes())
     }
 
-    /// Whether it has an entry.
-    pub fn contains(&self, key: &[u8; N]) -> bool {
-        self.0.get::<u64>(key).is_ok()
+    /// The value of an entry.
+    pub fn get<T: FromBytes + IntoBytes>(&self, key: &[u8; N]) -> Option<T> {
+        self.0.get(key).ok()
     }
 
     /// Removes an entry. Fails with ENOENT if there is none.

@@ -12,6 +12,7 @@ pub(crate) mod kernel_memory;
 pub(crate) mod map;
 mod object;
 mod program;
+mod ring;
 pub(crate) mod shared;
 mod syscall;
 
@@ -20,6 +21,7 @@ pub use self::map::Map;
 pub use self::object::{Address, Loader, Object};
 pub use self::program::{Attached, Classifier, Filter, Link, run_on_frame, tcx_programs};
 pub(crate) use self::program::{Program, Tracepoint};
+pub use self::ring::Ring;
 pub use self::shared::Shared;
 
 /// `MIGD_MARK` of packet.h.

@@ -3,17 +3,19 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
+use aya_obj::generated::bpf_attach_type::{self, *};
 use aya_obj::generated::bpf_cmd::BPF_BTF_LOAD;
 use aya_obj::generated::bpf_map_type::BPF_MAP_TYPE_SK_STORAGE;
-use aya_obj::generated::bpf_prog_type::*;
+use aya_obj::generated::bpf_prog_type::{self, *};
 use aya_obj::generated::{BPF_CALL, BPF_JMP, BPF_PSEUDO_KFUNC_CALL};
 use aya_obj::{EbpfSectionKind, ProgramSection};
-use zerocopy::{Immutable, IntoBytes};
+use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::map::{Definition, Map, RawMap};
 use super::program::{Classifier, Filter, Link, Program};
+use super::ring::Ring;
 use super::shared::Shared;
 use super::syscall::{address, create, number};
 
@@ -21,11 +23,19 @@ use super::syscall::{address, create, number};
 const KERNEL_FUNCTION: i32 = i32::MAX;
 
 /// `struct address` of packet.h. The default equals no address.
-#[derive(Clone, Copy, Debug, Default, IntoBytes, Immutable)]
+#[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub struct Address {
     family: i32,
     octets: [u8; 16],
+}
+
+impl Address {
+    /// The address as the standard library has it.
+    pub fn ip(self) -> IpAddr {
+        let [a, b, c, d, ..] = self.octets;
+        if self.family == libc::AF_INET { [a, b, c, d].into() } else { self.octets.into() }
+    }
 }
 
 impl<T: Into<IpAddr>> From<T> for Address {
@@ -46,7 +56,7 @@ pub struct Loader<'a> {
     /// By section.
     shared: HashMap<String, &'a RawMap>,
     entries: HashMap<&'a str, Vec<[Vec<u8>; 2]>>,
-    function: u32,
+    function: Option<u32>,
 }
 
 impl<'a> Loader<'a> {
@@ -89,9 +99,9 @@ impl<'a> Loader<'a> {
         )
     }
 
-    /// Supplies the BTF ID of the kernel function that the programs call.
-    pub fn link_function(self, function: u32) -> Self {
-        Loader { function, ..self }
+    /// Supplies the BTF ID of the kernel function that the programs call if their `CONSTANT` `has_function` is set.
+    pub fn link_function(self, function: Option<u32>) -> Self {
+        Loader { function, ..self }.set("has_function", function.is_some())
     }
 
     /// Creates the maps, and relocates the programs.
@@ -124,8 +134,9 @@ impl<'a> Loader<'a> {
         elf.relocate_calls(&code).map_err(io::Error::other)?;
         let all = elf.functions.values_mut().flat_map(|function| &mut function.instructions);
         for call in all.filter(|it| u32::from(it.code) == BPF_JMP | BPF_CALL && it.imm == KERNEL_FUNCTION) {
+            let Some(function) = self.function else { break };
             call.set_src_reg(BPF_PSEUDO_KFUNC_CALL as u8);
-            call.imm = self.function.cast_signed();
+            call.imm = function.cast_signed();
         }
         Ok(Object { elf, maps })
     }
@@ -157,6 +168,11 @@ impl Object {
         self.program(name)?.attach_to_socket_lookup()
     }
 
+    /// Loads a program for socket calls or TCP events, and attaches it to the directory of a cgroup (v2).
+    pub fn attach_to_cgroup(&self, name: &str, cgroup: BorrowedFd<'_>) -> io::Result<Link> {
+        self.program(name)?.attach(number(cgroup), self.kind(name)?.1)
+    }
+
     /// For tests: runs an `sk_lookup` program on a `struct bpf_sk_lookup`, and returns its verdict.
     pub fn run_socket_lookup(&self, name: &str, request: &mut [u8]) -> io::Result<i32> {
         self.program(name)?.run_on_context(request)
@@ -165,6 +181,11 @@ impl Object {
     /// Opens a map for changes.
     pub fn map<const N: usize>(&self, name: &str) -> io::Result<Map<N>> {
         self.raw_map(name).map(Map)
+    }
+
+    /// Opens a ring buffer.
+    pub fn ring<T: FromBytes>(&self, name: &str) -> io::Result<Ring<T>> {
+        Ring::new(self.raw_map(name)?)
     }
 
     pub(crate) fn raw_map(&self, name: &str) -> io::Result<RawMap> {
@@ -178,18 +199,26 @@ impl Object {
     /// Loads the program for the iterator whose `bpf_iter_*` function has this BTF ID.
     pub(crate) fn iterator(&self, name: &str, function: u32) -> io::Result<Program> {
         let program = self.elf.programs.get(name).ok_or_else(|| mismatch(name))?;
-        let kind = match program.section {
-            ProgramSection::SchedClassifier => BPF_PROG_TYPE_SCHED_CLS,
-            ProgramSection::SocketFilter => BPF_PROG_TYPE_SOCKET_FILTER,
-            ProgramSection::SkLookup => BPF_PROG_TYPE_SK_LOOKUP,
-            ProgramSection::RawTracePoint => BPF_PROG_TYPE_RAW_TRACEPOINT,
-            ProgramSection::Iter { .. } => BPF_PROG_TYPE_TRACING,
-            ProgramSection::CgroupSkb { .. } => BPF_PROG_TYPE_CGROUP_SKB,
-            ProgramSection::CgroupSockopt { .. } => BPF_PROG_TYPE_CGROUP_SOCKOPT,
-            ProgramSection::CgroupDevice => BPF_PROG_TYPE_CGROUP_DEVICE,
+        let code = &self.elf.functions[&program.function_key()].instructions;
+        Program::load(name, self.kind(name)?, function, code)
+    }
+
+    /// A program's type, and its hook if that follows from its section.
+    fn kind(&self, name: &str) -> io::Result<(bpf_prog_type, bpf_attach_type)> {
+        const NONE: bpf_attach_type = BPF_CGROUP_INET_INGRESS;
+        Ok(match self.elf.programs.get(name).ok_or_else(|| mismatch(name))?.section {
+            ProgramSection::SchedClassifier => (BPF_PROG_TYPE_SCHED_CLS, NONE),
+            ProgramSection::SocketFilter => (BPF_PROG_TYPE_SOCKET_FILTER, NONE),
+            ProgramSection::SkLookup => (BPF_PROG_TYPE_SK_LOOKUP, BPF_SK_LOOKUP),
+            ProgramSection::RawTracePoint => (BPF_PROG_TYPE_RAW_TRACEPOINT, NONE),
+            ProgramSection::Iter { .. } => (BPF_PROG_TYPE_TRACING, BPF_TRACE_ITER),
+            ProgramSection::CgroupSkb { .. } => (BPF_PROG_TYPE_CGROUP_SKB, NONE),
+            ProgramSection::CgroupSockopt { .. } => (BPF_PROG_TYPE_CGROUP_SOCKOPT, BPF_CGROUP_SETSOCKOPT),
+            ProgramSection::CgroupSockAddr { attach_type } => (BPF_PROG_TYPE_CGROUP_SOCK_ADDR, attach_type.into()),
+            ProgramSection::SockOps => (BPF_PROG_TYPE_SOCK_OPS, BPF_CGROUP_SOCK_OPS),
+            ProgramSection::CgroupDevice => (BPF_PROG_TYPE_CGROUP_DEVICE, NONE),
             _ => return Err(mismatch(name)),
-        };
-        Program::load(name, kind, function, &self.elf.functions[&program.function_key()].instructions)
+        })
     }
 }
 
@@ -240,7 +269,10 @@ mod tests {
             bpf_loader!("file_changes"),
             bpf_loader!("kernel_memory"),
             bpf_loader!("option_hook").set("options", [1, 2, 3, 4].map(|name| [6, name, 1, 9])),
+            bpf_loader!("per_cpu"),
             bpf_loader!("syscall_counter"),
+            bpf_loader!("tcp_loopback"),
+            bpf_loader!("unsent_limit"),
         ] {
             let object = loader.load().unwrap();
             object.elf.programs.keys().for_each(|name| drop(object.program(name).unwrap()));

@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use aya_obj::generated::bpf_attach_type::{self, *};
 use aya_obj::generated::bpf_cmd::*;
 use aya_obj::generated::bpf_insn;
-use aya_obj::generated::bpf_prog_type::{self, *};
+use aya_obj::generated::bpf_prog_type;
 
 use super::syscall::{address, call, create, number};
 use crate::namespaces;
@@ -134,16 +134,15 @@ pub(crate) struct Program(OwnedFd);
 
 impl Program {
     /// `function` is the BTF ID of an iterator's `bpf_iter_*` function. An error includes the end of the verifier's log.
-    pub fn load(name: &str, kind: bpf_prog_type, function: u32, code: &[bpf_insn]) -> io::Result<Program> {
-        let hook = match kind {
-            BPF_PROG_TYPE_CGROUP_SOCKOPT => BPF_CGROUP_SETSOCKOPT as u32,
-            BPF_PROG_TYPE_TRACING => BPF_TRACE_ITER as u32,
-            BPF_PROG_TYPE_SK_LOOKUP => BPF_SK_LOOKUP as u32,
-            _ => 0,
-        };
+    pub fn load(
+        name: &str,
+        (kind, hook): (bpf_prog_type, bpf_attach_type),
+        function: u32,
+        code: &[bpf_insn],
+    ) -> io::Result<Program> {
         let (kind, count, instructions, license) =
             (kind as u32, code.len() as u32, address(code), address(c"Dual MIT/GPL"));
-        let mut load = Load { kind, count, instructions, license, hook, function, ..Load::default() };
+        let mut load = Load { kind, count, instructions, license, hook: hook as u32, function, ..Load::default() };
         load.name[..15].iter_mut().zip(name.bytes()).for_each(|(to, byte)| *to = byte);
         // SAFETY: the kernel reads the instructions and the license.
         let error = match unsafe { create(BPF_PROG_LOAD, load) } {
@@ -198,17 +197,13 @@ impl Program {
         self.attach(number(&namespace), BPF_SK_LOOKUP)
     }
 
-    pub(crate) fn attach_to_setsockopt(&self, cgroup: BorrowedFd<'_>) -> io::Result<Link> {
-        self.attach(number(cgroup), BPF_CGROUP_SETSOCKOPT)
-    }
-
     /// Replaces a cgroup's device filter. The program stays for as long as the cgroup.
     pub(crate) fn attach_to_devices(&self, cgroup: BorrowedFd<'_>) -> io::Result<()> {
         // SAFETY: the attributes contain no address.
         unsafe { call(BPF_PROG_ATTACH, &mut [number(cgroup), number(&self.0), BPF_CGROUP_DEVICE as u32]) }.map(drop)
     }
 
-    fn attach(&self, target: u32, hook: bpf_attach_type) -> io::Result<Link> {
+    pub(super) fn attach(&self, target: u32, hook: bpf_attach_type) -> io::Result<Link> {
         // SAFETY: the attributes contain no address.
         Ok(Link { _link: unsafe { create(BPF_LINK_CREATE, [number(&self.0), target, hook as u32]) }? })
     }

@@ -6,8 +6,9 @@ use std::sync::OnceLock;
 use crate::btf::{Btf, Field};
 
 /// Declares groups of members. Each kind of socket begins with the more general kind, so their offsets have one origin.
+/// A second name is that of earlier kernels.
 macro_rules! groups {
-    ($($group:ident { $($name:ident: $path:literal,)* })*) => {$(
+    ($($group:ident { $($name:ident: $path:literal $(or $former:literal)?,)* })*) => {$(
         #[derive(Debug)]
         pub(super) struct $group {
             $(pub $name: Field,)*
@@ -15,7 +16,7 @@ macro_rules! groups {
 
         impl $group {
             fn find(btf: &Btf) -> io::Result<$group> {
-                Ok($group { $($name: btf.field($path)?,)* })
+                Ok($group { $($name: btf.field($path)$(.or_else(|_| btf.field($former)))??,)* })
             }
         }
     )*};
@@ -26,6 +27,7 @@ groups! {
         family: "sock_common.skc_family",
         state: "sock_common.skc_state",
         namespace: "sock_common.skc_net",
+        v6_only: "sock_common.skc_ipv6only",
         local: "sock_common.skc_rcv_saddr",
         remote: "sock_common.skc_daddr",
         local6: "sock_common.skc_v6_rcv_saddr",
@@ -125,14 +127,17 @@ groups! {
         fragment_count: "skb_shared_info.nr_frags",
         fragment_list: "skb_shared_info.frag_list",
         fragments: "skb_shared_info.frags",
-        page: "skb_frag.netmem",
-        page_offset: "skb_frag.offset",
-        page_len: "skb_frag.len",
+        page: "skb_frag.netmem" or "bio_vec.bv_page",
+        page_offset: "skb_frag.offset" or "bio_vec.bv_offset",
+        page_len: "skb_frag.len" or "bio_vec.bv_len",
     }
     Paging {
         mm: "task_struct.mm",
         table: "mm_struct.pgd",
-        table_owner: "ptdesc.pt_mm",
+        table_owner: "ptdesc.pt_mm" or "page.pt_mm",
+    }
+    Sysctls {
+        notsent_lowat: "net.ipv4.sysctl_tcp_notsent_lowat",
     }
 }
 
@@ -144,7 +149,7 @@ const OPTIONS: [(&str, &str); 5] = [
         "sk_peek_off sk_ll_usec sk_prefer_busy_poll sk_rcvtimeo sk_sndtimeo sk_rcvlowat sk_tsflags sk_max_pacing_rate \
          sk_priority sk_mark sk_uid sk_no_check_tx sk_lingertime sk_txrehash sk_clockid",
     ),
-    ("inet_sock", "inet_flags uc_ttl tos min_ttl pmtudisc uc_index local_port_range"),
+    ("inet_sock", "uc_ttl tos min_ttl pmtudisc uc_index"),
     ("inet_connection_sock", "icsk_ca_ops icsk_syn_retries icsk_user_timeout icsk_accept_queue.rskq_defer_accept"),
     (
         "tcp_sock",
@@ -153,6 +158,19 @@ const OPTIONS: [(&str, &str); 5] = [
     ),
 ];
 const OPTIONS6: (&str, &str) = ("tcp6_sock.inet6", "hop_limit tclass pmtudisc rxopt srcprefs ucast_oif");
+/// Members that came with their options.
+const PORT_RANGE: &str = "inet_sock.local_port_range";
+const USEC_TIMESTAMPS: &str = "tcp_sock.tcp_usec_ts";
+/// Linux 6.6 has gathered the flags of IPv4 in one member, and 6.7 those of IPv6. These are the former members of each.
+const FLAGS: &str = "inet_sock.inet_flags";
+const FORMER_FLAGS: (&str, &str) = (
+    "inet_sock",
+    "cmsg_flags recverr recverr_rfc4884 freebind transparent mc_loop mc_all bind_address_no_port defer_connect",
+);
+const FORMER_FLAGS6: (&str, &str) = (
+    "tcp6_sock.inet6",
+    "recverr recverr_rfc4884 sndflow repflow dontfrag autoflowlabel autoflowlabel_set mc_loop mc_all",
+);
 /// The members that exist only with `CONFIG_NET_RX_BUSY_POLL`, as does [`BUSY_POLL`].
 const OPTIONAL: [&str; 2] = ["sk_ll_usec", "sk_prefer_busy_poll"];
 const BUSY_POLL: &str = "napi_busy_loop";
@@ -162,7 +180,7 @@ const FEATURES: [(&str, &str); 7] = [
     ("sock.sk_filter", "a socket filter"),
     ("inet_sock.inet_opt", "IP options"),
     ("inet_connection_sock.icsk_ulp_ops", "an upper layer protocol"),
-    ("tcp_sock.tcp_usec_ts", "microsecond timestamps"),
+    (USEC_TIMESTAMPS, "microsecond timestamps"),
     ("tcp_sock.fastopen_rsk", "TCP Fast Open"),
     ("tcp6_sock.inet6.opt", "IPv6 extension headers"),
     ("tcp6_sock.inet6.min_hopcount", "IPV6_MINHOPCOUNT"),
@@ -184,7 +202,8 @@ pub(super) struct Sizes {
 /// The BTF IDs of kernel functions.
 #[derive(Debug)]
 pub(super) struct Functions {
-    pub assign_request: u32,
+    /// Since Linux 6.9.
+    pub assign_request: Option<u32>,
     pub iterate_sockets: u32,
     pub iterate_files: u32,
 }
@@ -201,6 +220,7 @@ pub(super) struct Layout {
     pub queues: Queues,
     pub buffer: Buffer,
     pub paging: Paging,
+    pub sysctls: Sysctls,
     pub options: Vec<Field>,
     pub features: Vec<(Field, &'static str)>,
 }
@@ -218,15 +238,21 @@ impl Layout {
     }
 
     fn find(btf: &Btf) -> io::Result<Layout> {
-        let too_old = |_| io::Error::other("the kernel is older than Linux 6.9");
         let has_busy_poll = btf.function(BUSY_POLL).is_ok();
-        let options = OPTIONS.iter().chain([&OPTIONS6]).flat_map(|(structure, members)| {
-            let required = members.split(' ').filter(move |member| has_busy_poll || !OPTIONAL.contains(member));
-            required.map(move |member| btf.field(&format!("{structure}.{member}")))
-        });
+        let flags = btf.field(FLAGS).ok();
+        let options = OPTIONS.iter().chain([&OPTIONS6]).chain(flags.is_none().then_some(&FORMER_FLAGS)).flat_map(
+            |(structure, members)| {
+                let required = members.split(' ').filter(move |member| has_busy_poll || !OPTIONAL.contains(member));
+                required.map(move |member| btf.field(&format!("{structure}.{member}")))
+            },
+        );
+        let (inet6, former_flags6) = FORMER_FLAGS6;
+        let others = former_flags6.split(' ').map(|member| format!("{inet6}.{member}")).chain([PORT_RANGE.to_owned()]);
+        let options = options.chain(others.filter_map(|path| btf.field(&path).ok()).chain(flags).map(Ok));
+        let features = FEATURES.iter().filter(|(path, _)| *path != USEC_TIMESTAMPS || btf.field(path).is_ok());
         Ok(Layout {
             functions: Functions {
-                assign_request: btf.function("bpf_sk_assign_tcp_reqsk").map_err(too_old)?,
+                assign_request: btf.function("bpf_sk_assign_tcp_reqsk").ok(),
                 iterate_sockets: btf.function("bpf_iter_tcp")?,
                 iterate_files: btf.function("bpf_iter_task_file")?,
             },
@@ -237,7 +263,7 @@ impl Layout {
                 time_wait: btf.size("tcp_timewait_sock")?,
                 buffer: btf.size("sk_buff")?,
                 shared_info: btf.size("skb_shared_info")?,
-                fragment: btf.size("skb_frag")?,
+                fragment: btf.size("skb_frag").or_else(|_| btf.size("bio_vec"))?,
                 page: btf.size("page")?,
             },
             common: Common::find(btf)?,
@@ -248,8 +274,9 @@ impl Layout {
             queues: Queues::find(btf)?,
             buffer: Buffer::find(btf)?,
             paging: Paging::find(btf)?,
+            sysctls: Sysctls::find(btf)?,
             options: options.collect::<io::Result<_>>()?,
-            features: FEATURES.iter().map(|(path, name)| Ok((btf.field(path)?, *name))).collect::<io::Result<_>>()?,
+            features: features.map(|(path, name)| Ok((btf.field(path)?, *name))).collect::<io::Result<_>>()?,
         })
     }
 }

@@ -10,6 +10,7 @@
 //! | `record`, `queues` | decode a socket and its data |
 //! | `self_test` | checks the decoding and the restore with known connections |
 //! | `loopback` | delivers crafted segments, and adds connections to accept queues |
+//! | `unsent_limit` | keeps the send queues of slow clients short |
 
 mod iterators;
 mod layout;
@@ -17,8 +18,10 @@ mod loopback;
 mod queues;
 mod record;
 mod self_test;
+mod unsent_limit;
 
 use std::io;
+use std::os::fd::BorrowedFd;
 
 use self::iterators::Iterators;
 use self::layout::Layout;
@@ -26,28 +29,42 @@ use crate::Pid;
 use crate::net::ebpf::kernel_memory::KernelMemory;
 
 pub(crate) use self::iterators::SocketDescriptor;
-pub use self::loopback::{Handshake, Injector, Loopback};
+pub use self::loopback::{Handshake, Injector, Loopback, Progress, SynAck};
 pub use self::record::{Record, Role, SocketAddress, Variables};
+pub use self::unsent_limit::UnsentLimit;
 
 /// Checks that this kernel's TCP sockets can migrate.
 ///
 /// # Errors
-/// The kernel is older than Linux 6.9, lacks BTF or SYN cookies, or is locked down.
+/// The kernel lacks BTF or SYN cookies, or is locked down.
 pub fn check() -> io::Result<()> {
-    let test = || {
+    check_with(handshake_function()?)
+}
+
+fn check_with(function: Option<u32>) -> io::Result<()> {
+    let test = move || {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET)?;
         super::netlink::Netlink::open()?.set_up(loopback::INDEX, None, None)?;
-        Inspector::new()?.test_restores(&Loopback::attach()?)
+        Inspector::new()?.test_restores(&Loopback::attach(function, &[])?)
     };
     std::thread::spawn(test).join().map_err(|_| io::Error::other("the self-test panicked"))?
 }
 
-/// The kernel function that a program with handshake.h must be [linked to](super::ebpf::Loader::link_function).
+/// The kernel function that a program with handshake.h must be [linked to](super::ebpf::Loader::link_function);
+/// `None` before Linux 6.9.
 ///
 /// # Errors
 /// As [`check`].
-pub fn handshake_function() -> io::Result<u32> {
+pub fn handshake_function() -> io::Result<Option<u32>> {
     Ok(Layout::of_kernel()?.functions.assign_request)
+}
+
+/// The position of `IPV6_V6ONLY` in a `struct sock`, in bits. A program has no helper that reads it.
+///
+/// # Errors
+/// As [`check`].
+pub fn v6_only_bit() -> io::Result<u32> {
+    Ok(Layout::of_kernel()?.common.v6_only.first_bit())
 }
 
 /// Reads the TCP sockets of one network namespace. Only threads in that namespace may use it.
@@ -73,6 +90,11 @@ impl Inspector {
         let mut inspector = Inspector { layout, iterators, memory, namespace: 0, page_bias: 0 };
         inspector.calibrate()?;
         Ok(inspector)
+    }
+
+    /// Attaches an [`UnsentLimit`] for the namespace's sockets that the processes of a cgroup create.
+    pub fn limit_unsent_data(&self, cgroup: BorrowedFd<'_>) -> io::Result<UnsentLimit> {
+        UnsentLimit::attach(self.layout, self.namespace, cgroup)
     }
 
     /// All sockets except those in the state CLOSED. Each is read under its lock.

@@ -16,8 +16,12 @@ use crate::socket;
 const REGION_BYTES: u64 = 1 << 30;
 const REGIONS_MAX: u64 = 1 << 16;
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// `TCP_RECV_QUEUE` and `TCP_SEND_QUEUE` of the restored client, each with its first sequence number.
-const QUEUES: [(i32, i32); 2] = [(1, 1000), (2, 2000)];
+// linux/tcp.h
+const RECV_QUEUE: i32 = 1;
+const SEND_QUEUE: i32 = 2;
+/// The first sequence numbers of the restored client, and of its server unless the kernel chooses that.
+const CLIENT_FIRST: u32 = 2000;
+const SERVER_FIRST: u32 = 1000;
 
 fn unknown(part: &str) -> io::Error {
     io::Error::other(format!("the kernel's TCP sockets have an unknown structure ({part})"))
@@ -64,13 +68,22 @@ impl Inspector {
         let family = if local.is_ipv6() { libc::AF_INET6 } else { libc::AF_INET };
         let client = TcpStream::from(socket::socket(family, libc::SOCK_STREAM, 0)?);
         let set = |name, value| socket::set_int_option(client.as_fd(), libc::IPPROTO_TCP, name, value);
+        rustix::net::bind(&client, &SocketAddr::new(local.ip(), 0))?;
+        let (flow, injector) = ((local, client.local_addr()?), loopback.injector());
+        let server_first = if injector.must_replay() {
+            let syn = segment(flow, CLIENT_FIRST - 1, None);
+            let first = injector.begin_handshake(flow, &syn, CLIENT_FIRST)?.seq.wrapping_add(1);
+            injector.end_handshake(flow, &segment(flow, CLIENT_FIRST, Some(first)))?;
+            first
+        } else {
+            injector.accept(flow, (1220, None, false, None), &segment(flow, CLIENT_FIRST, Some(SERVER_FIRST)))?;
+            SERVER_FIRST
+        };
         set(libc::TCP_REPAIR, 1)?;
-        for (queue, first) in QUEUES {
-            set(libc::TCP_REPAIR_QUEUE, queue).and_then(|()| set(libc::TCP_QUEUE_SEQ, first))?;
+        for (queue, first) in [(RECV_QUEUE, server_first), (SEND_QUEUE, CLIENT_FIRST)] {
+            set(libc::TCP_REPAIR_QUEUE, queue).and_then(|()| set(libc::TCP_QUEUE_SEQ, first.cast_signed()))?;
         }
         rustix::net::connect(&client, &local)?;
-        let flow = (local, client.local_addr()?);
-        loopback.injector().accept(flow, (1220, None, false, None), &final_ack(flow))?;
         // This sends a probe, whose response opens the client's window.
         set(libc::TCP_REPAIR, 0)?;
         (&client).write_all(b"restored")?;
@@ -130,20 +143,20 @@ fn connection(data: &[u8]) -> io::Result<(TcpStream, TcpStream)> {
     Ok((client, server))
 }
 
-/// The IP packet with which the restored client would have completed its handshake.
-fn final_ack((to, from): (SocketAddr, SocketAddr)) -> Vec<u8> {
+/// The restored client's SYN or, with `ack`, the final ACK of its handshake, as an IP packet.
+fn segment((to, from): (SocketAddr, SocketAddr), seq: u32, ack: Option<u32>) -> Vec<u8> {
     const HEADER_BYTES: u8 = 20;
     let ip = IpRepr::new(from.ip().into(), to.ip().into(), IpProtocol::Tcp, HEADER_BYTES.into(), 64);
     let mut packet = vec![0; ip.buffer_len()];
     ip.emit(&mut packet[..], &ChecksumCapabilities::default());
     let mut tcp = TcpPacket::new_unchecked(&mut packet[ip.header_len()..]);
-    let [ack, seq] = QUEUES.map(|(_, first)| TcpSeqNumber(first));
     tcp.set_src_port(from.port());
     tcp.set_dst_port(to.port());
-    tcp.set_seq_number(seq);
-    tcp.set_ack_number(ack);
+    tcp.set_seq_number(TcpSeqNumber(seq.cast_signed()));
+    tcp.set_ack_number(TcpSeqNumber(ack.unwrap_or(0).cast_signed()));
     tcp.set_header_len(HEADER_BYTES);
-    tcp.set_ack(true);
+    tcp.set_syn(ack.is_none());
+    tcp.set_ack(ack.is_some());
     tcp.set_window_len(u16::MAX);
     tcp.fill_checksum(&ip.src_addr(), &ip.dst_addr());
     packet
@@ -154,10 +167,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernel_from_6_9_on_passes() {
-        if let Err(error) = super::super::check() {
-            assert_eq!(error.to_string(), "the kernel is older than Linux 6.9");
-        }
+    fn the_kernel_passes_also_with_replayed_handshakes() {
+        super::super::check().unwrap();
+        super::super::check_with(None).unwrap();
     }
 
     #[test]

@@ -174,7 +174,11 @@ impl Netlink {
     /// # Errors
     /// The kernel's netlink error.
     pub fn detach_classifier(&mut self, device: u32, priority: u16) -> io::Result<()> {
-        let body = message(device, HANDLE, INGRESS, info(priority));
+        self.detach_classifier_at(TcHook::Ingress, device, priority)
+    }
+
+    pub(crate) fn detach_classifier_at(&mut self, hook: TcHook, device: u32, priority: u16) -> io::Result<()> {
+        let body = message(device, HANDLE, hook as u32, info(priority));
         let mut request = Request::new(libc::RTM_DELTFILTER, NLM_F_ACK, &body);
         request.attribute(TCA_KIND, b"bpf\0");
         ignore_missing_filter(self.exchange(request, |_, _| {}))

@@ -4,8 +4,6 @@
 //! full, it *spills* the value into the socket's own storage, so no call fails or is lost. It runs for the sockets that
 //! the cgroup's processes have created, whichever process uses them.
 
-mod ring;
-
 use std::io;
 use std::ops::RangeInclusive;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -14,9 +12,8 @@ use std::sync::atomic::{AtomicU32, Ordering, fence};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::ebpf::map::RawMap;
-use super::ebpf::{Link, Shared};
+use super::ebpf::{Link, Ring, Shared};
 use crate::bpf_loader;
-use ring::Ring;
 
 /// The number of options that a hook takes.
 pub const OPTIONS: usize = 4;
@@ -40,7 +37,7 @@ pub type Change = (u64, usize, u32);
 #[derive(Debug)]
 pub struct OptionHook {
     storage: RawMap,
-    ring: Ring,
+    ring: Ring<[u64; 3]>,
     flags: Shared<Flags>,
     _link: Link,
 }
@@ -55,8 +52,8 @@ impl OptionHook {
         let options =
             options.clone().map(|(level, name, valid)| [level as u32, name as u32, *valid.start(), *valid.end()]);
         let object = bpf_loader!("option_hook").set("options", options).share("flags", &flags).load()?;
-        let (storage, ring) = (object.raw_map("sockets")?, Ring::new(object.raw_map("calls")?)?);
-        Ok(OptionHook { storage, ring, flags, _link: object.program("take_option")?.attach_to_setsockopt(cgroup)? })
+        let (storage, ring) = (object.raw_map("sockets")?, object.ring("calls")?);
+        Ok(OptionHook { storage, ring, flags, _link: object.attach_to_cgroup("take_option", cgroup)? })
     }
 
     /// Takes a socket's calls from now on, and reports them under `tag`, which must not be zero.
@@ -94,6 +91,6 @@ impl OptionHook {
 
 impl AsFd for OptionHook {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.ring.map.as_fd()
+        self.ring.as_fd()
     }
 }

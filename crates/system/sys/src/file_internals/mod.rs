@@ -6,6 +6,8 @@
 //!
 //! Every function fails if [`load`] does, or if the kernel's BTF lacks a member.
 
+pub mod aio;
+
 use std::fs::File;
 use std::io;
 use std::net::Ipv6Addr;
@@ -31,7 +33,9 @@ const MEMBERS: &str = "task_struct.files task_struct.pid_links pid.tasks proc_in
     sock.sk_receive_queue udp_sock.reader_queue unix_sock.oob_skb sk_buff_head.qlen \
     sock.sk_reuseport_cb sock_reuseport.num_socks sock_reuseport.socks sock_reuseport.prog \
     bpf_prog.orig_prog sock_fprog_kern.len sock_fprog_kern.filter \
-    sk_buff.next sk_buff.len sk_buff.peeked sk_buff.cb unix_skb_parms.consumed";
+    sk_buff.next sk_buff.len sk_buff.peeked sk_buff.cb unix_skb_parms.consumed \
+    task_struct.mm mm_struct.ioctx_table kioctx_table.nr kioctx_table.table kioctx.user_id kioctx.mmap_size \
+    kioctx.active_reqs kioctx.reqs.percpu_count_ptr kioctx.reqs.data percpu_ref_data.count bpf_array.pptrs inode.i_dio_count";
 
 /// A longer list of marks or requests is taken for a misread.
 const LIST_MAX: usize = 1 << 16;
