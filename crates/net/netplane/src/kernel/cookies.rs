@@ -56,7 +56,7 @@ struct Handshake {
 pub(crate) struct Cookies {
     shared: Shared<StackState>,
     handshakes: Ring<Handshake>,
-    pending: Map<4>,
+    pending: Map<4, u8>,
     _attachments: Vec<Attachment>,
 }
 
@@ -91,7 +91,7 @@ impl Cookies {
 
     /// Whether the peer still waits for the connection with this `snd_una`, instead of having reset it.
     pub(super) fn is_pending(&self, number: u32) -> bool {
-        self.pending.get::<u8>(&number.to_ne_bytes()).is_some()
+        self.pending.get(&number.to_ne_bytes()).is_some()
     }
 
     /// Lets the later segments of that connection reach the kernel.

@@ -62,7 +62,7 @@ pub(super) struct Offsets {
 #[derive(Debug)]
 struct Programs {
     removals: Shared<AtomicU32>,
-    table: Map<KEY_LEN>,
+    table: Map<KEY_LEN, Offset>,
     attachments: Vec<Attachment>,
 }
 
@@ -121,7 +121,7 @@ impl Offsets {
         let Some(Programs { removals, table, .. }) = &self.programs else { return };
         let removals = removals.load(SeqCst);
         if std::mem::replace(&mut self.removals, removals) != removals {
-            self.entries.retain(|&(port, remote), _| table.get::<Offset>(&flow_key(port, remote)).is_some());
+            self.entries.retain(|&(port, remote), _| table.get(&flow_key(port, remote)).is_some());
         }
     }
 

@@ -30,8 +30,8 @@ pub(super) fn flow_key(port: u16, remote: SocketAddr) -> [u8; KEY_LEN] {
 
 #[derive(Debug)]
 pub(super) struct Translations {
-    outward: Map<KEY_LEN>,
-    inward: Map<KEY_LEN>,
+    outward: Map<KEY_LEN, [u8; KEY_LEN]>,
+    inward: Map<KEY_LEN, [u8; KEY_LEN]>,
     /// The forms on the network, by those in the job.
     outer: FxHashMap<Form, Form>,
 }

@@ -46,7 +46,7 @@ struct Parties {
 pub(super) struct Selector {
     links: Vec<Link>,
     /// By `SO_COOKIE`.
-    altered: Map<8>,
+    altered: Map<8, [i32; 2]>,
     listeners: Map<{ size_of::<Key>() }>,
     parties: Shared<Parties>,
     pub object: Object,
@@ -103,7 +103,7 @@ impl Selector {
     /// The options that a socket had before it bound a shared port.
     pub fn former_reuse(&self, socket: BorrowedFd<'_>) -> Option<Reuse> {
         let cookie = socket::option(socket, libc::SOL_SOCKET, libc::SO_COOKIE).ok()?;
-        let [address, port] = self.altered.get::<[i32; 2]>(cookie.first_chunk()?)?.map(|value| value != 0);
+        let [address, port] = self.altered.get(cookie.first_chunk()?)?.map(|value| value != 0);
         Some(Reuse { address, port })
     }
 

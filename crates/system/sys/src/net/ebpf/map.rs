@@ -1,6 +1,7 @@
 //! Maps that are accessed by key.
 
 use std::io;
+use std::marker::PhantomData;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use aya_obj::generated::bpf_cmd::{self, *};
@@ -8,18 +9,18 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::syscall::{address, call, create, number};
 
-/// A map from keys of `N` bytes. Sockets are inserted by their descriptors as `u64`, and leave when they close.
+/// A map from keys of `N` bytes to values `V`. Sockets are inserted by their descriptors as `u64`, and leave when they close.
 #[derive(Debug)]
-pub struct Map<const N: usize>(pub(crate) RawMap);
+pub struct Map<const N: usize, V = u64>(pub(crate) RawMap, pub(super) PhantomData<V>);
 
-impl<const N: usize> Map<N> {
+impl<const N: usize, V: FromBytes + IntoBytes + Immutable> Map<N, V> {
     /// Adds or replaces an entry. Fails with E2BIG if the map is full.
-    pub fn insert(&self, key: &[u8; N], value: impl IntoBytes + Immutable) -> io::Result<()> {
+    pub fn insert(&self, key: &[u8; N], value: V) -> io::Result<()> {
         self.0.insert(key, value.as_bytes())
     }
 
     /// The value of an entry.
-    pub fn get<T: FromBytes + IntoBytes>(&self, key: &[u8; N]) -> Option<T> {
+    pub fn get(&self, key: &[u8; N]) -> Option<V> {
         self.0.get(key).ok()
     }
 

@@ -179,8 +179,8 @@ impl Object {
     }
 
     /// Opens a map for changes.
-    pub fn map<const N: usize>(&self, name: &str) -> io::Result<Map<N>> {
-        self.raw_map(name).map(Map)
+    pub fn map<const N: usize, V>(&self, name: &str) -> io::Result<Map<N, V>> {
+        Ok(Map(self.raw_map(name)?, std::marker::PhantomData))
     }
 
     /// Opens a ring buffer.
