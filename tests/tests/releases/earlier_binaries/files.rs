@@ -109,7 +109,7 @@ fn a_copy_that_the_second_release_has_left_is_used_only_with_allow_stale() {
     assert_eq!(succeeded(new(&lab, "A", &[&["run", "--allow-stale", "5m"][..], &read].concat())), "x");
 }
 
-fn use_commands(lab: &Mixed, migd: fn(&Mixed, &str, &[&str]) -> Output) {
+fn use_commands(lab: &Mixed, migd: fn(&Mixed, &str, &[&str]) -> Output, do_files_follow: bool) {
     let ask = |node: &str, arguments: &[&str]| succeeded(migd(lab, node, arguments));
     let json = |arguments: &[&str]| serde_json::from_str::<Value>(&ask("A", arguments)).expect("JSON");
     assert_eq!(ask("A", &["run", "--", "echo", "here"]), "here\n");
@@ -118,7 +118,11 @@ fn use_commands(lab: &Mixed, migd: fn(&Mixed, &str, &[&str]) -> Output) {
 
     ask("A", &["run", "-d", "--restart", "--name", "db", "--", "python3", "-c", STORE, DATA]);
     let mut client = Client::connect(lab);
-    refused(migd(lab, "A", &["move", "db", "B"]), "/srv/db");
+    if do_files_follow {
+        ask("A", &["move", "db", "B", "--dry-run"]);
+    } else {
+        refused(migd(lab, "A", &["move", "db", "B"]), "/srv/db");
+    }
     ask("A", &ship("B"));
     client.write();
     json(&[&ship("A")[..], &["--json"]].concat());
@@ -151,12 +155,12 @@ fn use_commands(lab: &Mixed, migd: fn(&Mixed, &str, &[&str]) -> Output) {
 fn the_old_command_line_works_with_new_daemons() {
     let mut lab = Mixed::new(FIFTH, 2, Disks::Separate);
     lab.upgrade(&["A", "B"]);
-    use_commands(&lab, old);
+    use_commands(&lab, old, true);
 }
 
 #[test]
 #[ignore = "slow: needs earlier releases"]
 fn the_new_command_line_works_with_old_daemons() {
     let lab = Mixed::new(FIFTH, 2, Disks::Separate);
-    use_commands(&lab, new);
+    use_commands(&lab, new, false);
 }
